@@ -13,7 +13,8 @@
  *
  * HISTORIES=n asks for so many, SEED=n begins with this one, and TRACE=1 tells
  * all that happens, as is done for the first one that fails: then of the key
- * only that was wrong.
+ * only that was wrong. DIGEST=1 prints a hash of every send and disk write of
+ * each run, which a refactoring of the server must leave unchanged.
  */
 #include <errno.h>
 #include <fcntl.h>
@@ -77,6 +78,7 @@ static struct {
     bool careful;         /* a replica was lost: no other may start now */
     bool cloned;          /* a machine was, with old data: no node is removed */
     unsigned walled;      /* no other node can call this one, if there is one */
+    uint64_t digest;      /* See digest_add(). */
     char wrong[400];      /* why this history has failed */
 } sim;
 
@@ -107,6 +109,17 @@ static uint64_t later(uint64_t a, uint64_t b) {
 /* The time, within a turn that takes some. */
 static uint64_t now_here(void) {
     return sim.now + sim.late;
+}
+
+/* Add a send or a disk write to the run's digest (FNV-1a), together with its
+ * time and its target, which is a file descriptor or an offset. */
+static void digest_add(uint64_t target, const void *bytes, size_t n) {
+    const uint64_t prime = UINT64_C(0x100000001B3);
+
+    sim.digest = (sim.digest ^ now_here()) * prime;
+    sim.digest = (sim.digest ^ target) * prime;
+    for (size_t i = 0; i < n; i++)
+        sim.digest = (sim.digest ^ ((const uint8_t *)bytes)[i]) * prime;
 }
 
 /* ------------------------------------------------------------------- Disks
@@ -481,9 +494,12 @@ static void *sys_realloc(void *p, size_t n) {
 static int sys_clock(clockid_t clock, struct timespec *t) {
     uint64_t now;
 
-    call();
-    if (once_in(30))
-        sim.late += between(1, MS);
+    /* Only log lines read the time of day, and logging must not alter a run. */
+    if (clock != CLOCK_REALTIME) {
+        call();
+        if (once_in(30))
+            sim.late += between(1, MS);
+    }
     now = now_here() + (clock == CLOCK_REALTIME ? 0 : self->clock);
     *t = (struct timespec){(time_t)(now / SECOND), (long)(now % SECOND * 1000)};
     return 0;
@@ -570,6 +586,8 @@ static ssize_t sys_send(int fd, const void *bytes, size_t n) {
         return -1;
     if (n > 1 && s->other != s && once_in(30))
         n = between(1, n - 1);
+    if (s->other != s || s->remote == ETCD_AT) /* Pipes carry pointers. */
+        digest_add((uint64_t)fd, bytes, n);
     if (s->other != NULL)
         piece_add(s->other, s->remote == ETCD_AT ? ASKS : BYTES, bytes, n);
     else if (later(cuts[s->machine][s->remote], cuts[s->remote][s->machine]) <=
@@ -662,6 +680,7 @@ static ssize_t sys_pwrite(int fd, const void *bytes, size_t n, off_t at) {
     if ((size_t)at + n > f->size)
         inode_size(f, (size_t)at + n);
     memcpy(f->now + at, bytes, n);
+    digest_add((uint64_t)at, bytes, n);
     if (self->fuse > 1 && once_in(3)) /* what nobody else knows yet */
         self->fuse = 1;
     return (ssize_t)n;
@@ -1448,6 +1467,10 @@ static bool world_history(uint64_t seed) {
     }
     if (sim.wrong[0] != '\0')
         fprintf(stderr, "SEED=%" PRIu64 ": %s\n", seed, sim.wrong);
+    if (getenv("DIGEST") != NULL) {
+        printf("%" PRIu64 " %016" PRIx64 "\n", seed, sim.digest ^ sim.random);
+        fflush(stdout);
+    }
     for (unsigned i = 0; i < HOSTS; i++)
         host_end(&hosts[i], KILLED);
     for (struct handle *s = handles; s < handles + HANDLES; s++)
