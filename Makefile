@@ -35,14 +35,16 @@ start run restart status stop clear:
 TESTS = cluster sim large client people log sim-asan ring_test
 
 test: need-test ## every test; HISTORIES=N sets how many the simulation runs
-	@$(MAKE) --no-print-directory -k -j2 $(TESTS:%=pass-%)
+	@mkdir -p build/test
+	@rm -f $(RESULTS)
+	@$(MAKE) --no-print-directory -k -j2 $(TESTS:%=pass-%); \
+	    test/lib/report.sh summary $(RESULTS)
 
-# One closing line for each program; all that it printed, if it failed.
+RESULTS = $(TESTS:%=build/test/%.result)
+
+# Prints one line if the program passes, and all of its output if it fails.
 pass-%: build/test/% build/asan/estoraje
-	@began=$$(date +%s); $(RUN) >$<.out 2>&1 </dev/null && verdict=passed || \
-	    { verdict=FAILED; cat $<.out; }; \
-	echo "$$verdict $*, $$(($$(date +%s) - began)) s: $$(tail -n 1 $<.out)"; \
-	[ $$verdict = passed ]
+	@test/lib/report.sh run $< env $(RUN)
 
 test-%: build/test/% build/asan/estoraje need-test
 	@$(RUN)

@@ -1118,10 +1118,7 @@ static void test_places(void **state) {
     check(o.code == 0, "%s", o.err);
     server_stop(s);
 
-    if (file_size("/proc/net/if_inet6") < 0) {
-        part("not tested: there is no IPv6");
-        return;
-    }
+    require_ipv6();
     s = server_new("six");
     server_args(s, "-host ::1 -port 0 -peerPort 0");
     server_start(s);

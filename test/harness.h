@@ -320,6 +320,35 @@ static inline bool sanitized(void) {
     return o.code == 0;
 }
 
+/* ---- Skipping tests -------------------------------------------------- */
+
+/* Skips the current test. `make test` finds the reason by its prefix. */
+#define skip_because(...) \
+    (printf("    skipped: " __VA_ARGS__), printf("\n"), skip())
+
+/* Skips the current test unless `unshare -rm` lets it mount file systems that
+   no other process sees. Chroots and most containers do not allow that. */
+static inline void require_private_mounts(void) {
+    struct output o;
+
+    run(&o, "unshare -rm mount -t tmpfs none %s", the_run.dir);
+    if (o.code != 0)
+        skip_because("cannot mount in a private namespace (%.*s)",
+                     (int)strcspn(o.err, "\n"), o.err);
+}
+
+/* Skips the current test unless the IPv6 loopback address is configured. */
+static inline void require_ipv6(void) {
+    struct sockaddr_in6 address = {.sin6_family = AF_INET6,
+                                   .sin6_addr = IN6ADDR_LOOPBACK_INIT};
+    int fd = socket(AF_INET6, SOCK_STREAM, 0);
+    int result = bind(fd, (struct sockaddr *)&address, sizeof address);
+
+    close(fd);
+    if (result < 0)
+        skip_because("the IPv6 loopback address ::1 is not available");
+}
+
 /* ---- The run --------------------------------------------------------- */
 
 /* The keeper's life: waits until the test program is gone, however it went,

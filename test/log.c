@@ -521,18 +521,13 @@ static void test_full_disk(void **state) {
     int count;
 
     (void)state;
+    require_private_mounts();
     server_args(disk,
                 "'mkdir %s && cd %s && mount -t tmpfs -o size=4m none %s && "
                 "echo mounted && exec tail -f /dev/null %s'",
                 disk->dir, disk->dir, disk->dir, disk->dir);
     server_start(disk);
-    while (file_size(disk->log) <= 0)
-        pause_ms(1);
-    if (process_wait(disk->pid, 50) >= 0) {
-        disk->pid = 0;
-        part("not tested: no file system may be mounted");
-        skip();
-    }
+    wait_until(file_size(disk->log) > 0, LIMIT_MS, "the disk is not mounted");
     snprintf(dir, sizeof dir, "/proc/%d/root%.400s/d", (int)disk->pid,
              disk->dir);
     memcpy(s->dir, dir, sizeof dir);

@@ -143,10 +143,8 @@ static void test_disk(void **state) {
     server_start(disk);
     wait_until(file_size(disk->log) > 0, LIMIT_MS, "no word of the disk");
     run(&o, "grep mounted %s", disk->log);
-    if (o.code != 0) {
-        part("not tested: no file system may be mounted");
-        skip();
-    }
+    if (o.code != 0)
+        skip_because("mounting an ext4 image needs root and a loop device");
     snprintf(root, sizeof root, "/proc/%d/root%.400s", (int)disk->pid,
              disk->dir);
     server_args(s, "-partitions 16 -dataPath %s/d", root);
@@ -177,10 +175,12 @@ static void test_quota(void **state) {
     struct server *disk = server_plain("disk", "unshare -rm sh -c");
     struct server *s = node_new(system_make(1), "quota");
     struct client c = client_make(s->port);
-    char *value = calloc(1, 100001), text[MAX_PATH];
+    static char value[100001];
+    char text[MAX_PATH];
     int count = 0;
 
     (void)state;
+    require_private_mounts();
     server_args(
         disk,
         "'exec 2>/dev/null; mkdir %s && cd %s && "
@@ -189,10 +189,6 @@ static void test_quota(void **state) {
         disk->dir, disk->dir, disk->dir, disk->dir);
     server_start(disk);
     wait_until(file_size(disk->log) > 0, LIMIT_MS, "no word of the disk");
-    if (file_size(disk->log) < 5) {
-        part("not tested: no file system may be mounted");
-        skip();
-    }
     server_args(s, "-dataPath /proc/%d/root%.400s/d -partitions 2",
                 (int)disk->pid, disk->dir);
     node_serve(s);
@@ -217,7 +213,6 @@ static void test_quota(void **state) {
     }
     wait_until(client_text(&c, "PUT", "/k", value) == 201, LIMIT_MS, "%d %s",
                c.status, c.body);
-    free(value);
     client_end(&c);
     server_stop(s);
 }
@@ -280,9 +275,7 @@ static void test_address(void **state) {
         "-etcd http://10.9.8.7:2379 -listen 0.0.0.0",
         "-name a -initialCluster a=http://10.9.8.7:2380,b=http://10.9.8.6:2380",
     };
-    static const char hosts[] = "127.0.1.1 n1\n10.9.8.7 n2\n";
     struct output o;
-    char text[MAX_PATH + 8];
 
     (void)state;
     for (size_t i = 0; i < sizeof flags / sizeof *flags; i++) {
@@ -290,15 +283,25 @@ static void test_address(void **state) {
             flags[i]);
         check_refused(&o, 2, "-host");
     }
+}
+
+/* Debian maps the machine's own name to 127.0.1.1, which no other node can
+   reach. */
+static void test_loopback_hostname(void **state) {
+    static const char hosts[] = "127.0.1.1 n1\n10.9.8.7 n2\n";
+    struct output o;
+    char text[MAX_PATH + 8];
+
+    (void)state;
+    require_private_mounts();
     snprintf(text, sizeof text, "%s/hosts", the_run.dir);
     check(file_write(text, hosts, sizeof hosts - 1), "write");
     run(&o,
-        "unshare -rm sh -c 'mount --bind %s /etc/hosts 2>/dev/null || exit; "
+        "unshare -rm sh -c 'mount --bind %s /etc/hosts && "
         "exec %s -dataPath %s/unused -name a -host n1 "
         "-initialCluster a=http://n1:2380,b=http://n2:2380'",
         text, the_run.exe, the_run.dir);
-    if (o.code != 0 || o.err[0] != '\0')
-        check_refused(&o, 2, "-host n1");
+    check_refused(&o, 2, "-host n1");
 }
 
 /* A query is a form, as curl -G sends it; and localhost is ::1 for some. With
@@ -313,11 +316,13 @@ static void test_curl(void **state) {
     run(&o,
         "at=127.0.0.1:%d; curl -sSd 1 $at/my%%20photos/1 && "
         "curl -sSG \"$at/?list\" --data-urlencode 'prefix=my photos/' && "
-        "curl -sS \"$at/?list&prefix=my+photos/\" && "
-        "(curl -sSg http://[::1]:%d/ || test ! -e /proc/net/if_inet6)",
-        s->port, s->port);
+        "curl -sS \"$at/?list&prefix=my+photos/\"",
+        s->port);
     check(o.code == 0 && text_count(o.out, "my%20photos/1\n") == 2, "%s%s",
           o.out, o.err);
+    require_ipv6();
+    run(&o, "curl -sSg http://[::1]:%d/", s->port);
+    check(o.code == 0, "%s", o.err);
     server_stop(s);
 }
 
@@ -414,9 +419,11 @@ static void test_crowd(void **state) {
 int main(void) {
 #define OWN(test) cmocka_unit_test_teardown(test, servers_end)
     const struct CMUnitTest tests[] = {
-        OWN(test_log),   OWN(test_disk),    OWN(test_address),
-        OWN(test_curl),  OWN(test_cluster), OWN(test_slow),
-        OWN(test_crowd), OWN(test_quota),   OWN(test_slow_disk),
+        OWN(test_log),       OWN(test_disk),
+        OWN(test_address),   OWN(test_curl),
+        OWN(test_cluster),   OWN(test_slow),
+        OWN(test_crowd),     OWN(test_quota),
+        OWN(test_slow_disk), OWN(test_loopback_hostname),
     };
 
     run_begin(300);
