@@ -73,13 +73,13 @@ build/asan/estoraje: $(PROGRAM)
 	$(COMPILE) -o $@ estoraje.c ring.c $(LDLIBS)
 
 # What they want to see from inside they include; ring_test is linked to it.
-build/test/%: test/%.c $(wildcard test/*.h) $(PROGRAM) | need-test
+build/test/%: test/%.c $(wildcard test/*.h test/lib/*.h) $(PROGRAM) | need-test
 	@mkdir -p $(@D)
 	$(COMPILE) -o $@ $< $(LINKED) -lcmocka $(LDLIBS)
 
 build/test/ring_test: LINKED = ring.c
 
-build/test/sim-asan: test/sim.c $(wildcard test/*.h) $(PROGRAM)
+build/test/sim-asan: test/sim.c $(wildcard test/*.h test/lib/*.h) $(PROGRAM)
 	@mkdir -p $(@D)
 	$(COMPILE) -o $@ $< $(LDLIBS)
 

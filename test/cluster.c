@@ -9,7 +9,7 @@
    SECONDS=60 is for how long nodes fail in the first test. */
 
 #include "harness.h"
-#include "history.h"
+#include "lib/history.h"
 
 #include "../ring.c"
 
@@ -43,7 +43,7 @@ static void test_checker(void **state) {
     .end = (e)
 #define LOST(k, v, b) \
     .kind = HISTORY_##k, .outcome = HISTORY_UNKNOWN, .value = (v), .begin = (b)
-#define IF(v) .conditional = true, .existed = true, .expect = (v)
+#define IF(v) .conditional = true, .existed = true, .expected = (v)
     static const struct {
         const char *name;
         bool good;
@@ -82,7 +82,7 @@ static void test_checker(void **state) {
              op < cases[i].ops + 5 && op->begin > 0; op++)
             history_end(h, history_begin(h, op), op->outcome, op->value, false,
                         op->end);
-        wrong = history_check_linear(h);
+        wrong = history_check(h);
         check((wrong == NULL) == cases[i].good, "%s: %s", cases[i].name,
               wrong != NULL ? wrong : "accepted");
         history_free(h);
@@ -416,9 +416,9 @@ static struct history_op worker_plan(struct worker *w, char condition[128]) {
     condition[0] = '\0';
     if (op.kind == HISTORY_READ || op.key >= KEYS || dice % 2 == 0)
         return op;
-    op.expect = w->seen[op.key].value;
-    op.conditional = op.expect != 0 || op.kind == HISTORY_WRITE;
-    if (op.expect != 0)
+    op.expected = w->seen[op.key].value;
+    op.conditional = op.expected != 0 || op.kind == HISTORY_WRITE;
+    if (op.expected != 0)
         snprintf(condition, 128, "If-Match: %s\r\n", w->seen[op.key].etag);
     else if (op.conditional)
         snprintf(condition, 128, "If-None-Match: *\r\n");
@@ -622,9 +622,9 @@ static void load_end(void) {
             load_read(i);
     part("%zu answers, %zu changes, %zu unknown; the longest took %ld ms",
          load.answers, load.changes, load.unknown, load.waited);
-    wrong = history_check_linear(load.history);
+    wrong = history_check(load.history);
     if (wrong != NULL)
-        history_print_wrong(load.history);
+        history_print_error(load.history);
     check(wrong == NULL && load.errors == 0, "%s%s%zu errors: %s",
           wrong != NULL ? wrong : "", wrong != NULL ? "\n    " : "",
           load.errors, load.error);

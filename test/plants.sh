@@ -13,7 +13,7 @@ trap 'rm -rf "$tmp"' EXIT
 trap 'exit 1' HUP INT TERM
 mkdir "$tmp/test"
 cp ring.c ring.h "$tmp"
-cp test/sim.c test/history.h "$tmp/test"
+cp -R test/sim.c test/lib "$tmp/test"
 only=" $* "
 most=${HISTORIES:-20000}
 passed=0

@@ -21,7 +21,7 @@ begin() {
     rm -rf $at
     mkdir -p $at/test
     cp ring.c ring.h $at
-    cp test/sim.c test/history.h $at/test
+    cp -R test/sim.c test/lib $at/test
     names=
     plant() { names="$names $1"; }
     . test/plants
@@ -40,13 +40,13 @@ begin() {
         done
     }
     . test/plants
-    { ! simulate 1000 && grep -q '^SEED=.* fits in' $at/out; } || begin
+    { ! simulate 1000 && grep -q '^SEED=.* is not linearizable' $at/out; } || begin
 }
 
 # Of the histories that failed, the one that does so first: what happened to the
 # key and its partition at that time, and what changed the epoch before.
 show() {
-    seed=$(sed -n 's/^\(SEED=[0-9]*\): .*-\([0-9.]*\)) fits in.*/\2 \1/p' $at/out |
+    seed=$(sed -n 's/^\(SEED=[0-9]*\): .* not linearizable.* to \([0-9.]*\))$/\2 \1/p' $at/out |
         sort -n | sed -n '1s/.* //p')
     env "${seed:-SEED=1}" HISTORIES=1 $at/sim >$at/history 2>&1
     awk '/^SEED=/ { split($0, word, "#"); wrong = "#" int(word[2]) " " }

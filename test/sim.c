@@ -32,7 +32,7 @@
 #include <unistd.h>
 
 #include "../ring.h"
-#include "history.h"
+#include "lib/history.h"
 
 /* Each node goes through all the room that it has for others. */
 #undef RING_PARTITIONS_MAX
@@ -79,7 +79,7 @@ static struct {
     bool cloned;          /* a machine was, with old data: no node is removed */
     unsigned walled;      /* no other node can call this one, if there is one */
     uint64_t digest;      /* See digest_add(). */
-    char wrong[400];      /* why this history has failed */
+    char wrong[500];      /* why this history has failed */
 } sim;
 
 static bool tracing;
@@ -1047,7 +1047,7 @@ static void user_send(struct user *u, const struct history_op *op) {
 
     if (op->kind == HISTORY_WRITE)
         value_text(op->value, value, once_in(8) ? between(21, 4000) : 21);
-    if (op->conditional && op->expect == 0)
+    if (op->conditional && op->expected == 0)
         snprintf(condition, sizeof condition, "If-None-Match: *\r\n");
     else if (op->conditional)
         snprintf(condition, sizeof condition, "If-Match: \"%s\"\r\n",
@@ -1084,9 +1084,9 @@ static void user_begin(struct user *u) {
     if (sim.phase == PEACE || host >= HOSTS || !user_connect(u, host))
         return;
     op.value = op.kind == HISTORY_WRITE ? history_count(history) + 1 : 0;
-    op.expect = once_in(2) ? 0 : u->known[op.key];
+    op.expected = once_in(2) ? 0 : u->known[op.key];
     op.conditional = op.kind != HISTORY_READ && once_in(2) &&
-                     (op.kind == HISTORY_WRITE || op.expect != 0);
+                     (op.kind == HISTORY_WRITE || op.expected != 0);
     user_send(u, &op);
 }
 
@@ -1107,7 +1107,7 @@ static void user_end(struct user *u) {
     struct history_ref ref = {history_at(history, u->op), u->op};
     uint64_t value = status == 200 ? value_read(body + 4) : ref.op->value;
     enum history_outcome how = HISTORY_UNKNOWN;
-    char line[HISTORY_LINE];
+    char line[HISTORY_LINE_SIZE];
 
     if ((status >= 200 && status < 300) || status == 404 || status == 412)
         how = HISTORY_OK;
@@ -1120,16 +1120,19 @@ static void user_end(struct user *u) {
     history_at(history, u->op)->existed = status == 204;
     history_end(history, u->op, how, value, status == 412, sim.now);
     if (about == WORDS || about == ref.op->key)
-        trace("h%u answers: %s", u->host, history_line(&ref, line));
+        trace("h%u answers: %s", u->host, history_format(history, u->op, line));
     if (sim.phase == REVIEW && how != HISTORY_OK && !hosts[u->host].removing)
-        fail("at rest h%u answers: %s", u->host, history_line(&ref, line));
+        fail("at rest h%u answers: %s", u->host,
+             history_format(history, u->op, line));
     if (sim.phase == REVIEW && how == HISTORY_OK) {
         if (sim.left[ref.op->key] != NEVER && sim.left[ref.op->key] != value)
-            fail("the replicas differ: %s", history_line(&ref, line));
+            fail("the replicas differ: %s",
+                 history_format(history, u->op, line));
         sim.left[ref.op->key] = value;
     }
     if (status == 507 && ref.op->kind == HISTORY_DELETE)
-        fail("a full disk refuses a deletion: %s", history_line(&ref, line));
+        fail("a full disk refuses a deletion: %s",
+             history_format(history, u->op, line));
     close(u->fd);
     u->fd = -1;
     sim.actor->next = sim.now + (sim.phase == REVIEW ? 0 : between(1, 60 * MS));
@@ -1460,10 +1463,9 @@ static bool world_history(uint64_t seed) {
     while (sim.wrong[0] == '\0' && reviewed < HOSTS * WORDS)
         world_run(20 * MS, false);
     world_run(100 * MS, false);
-    if (sim.wrong[0] == '\0' && !sim.poor &&
-        history_check_linear(history) != NULL) {
-        fail("%s", history->text);
-        about = history_at(history, history->wrong)->key;
+    if (sim.wrong[0] == '\0' && !sim.poor && history_check(history) != NULL) {
+        fail("%s", history->error);
+        about = history_at(history, history->error_index)->key;
     }
     if (sim.wrong[0] != '\0')
         fprintf(stderr, "SEED=%" PRIu64 ": %s\n", seed, sim.wrong);
