@@ -1,31 +1,32 @@
-# estoraje: `make` builds it, `make start` starts three nodes of it on this
-# machine, `make help` lists the rest. (GNU make.)
+# Run `make` to build estoraje, `make start` to start a local cluster, and
+# `make help` to list the other targets. This file requires GNU make.
 
 CFLAGS ?= -O2 -g
 
-# What every compilation gets, whatever CFLAGS says. Warnings are errors only
-# in `make check`: a newer compiler than ours may know more of them.
+# ALWAYS holds the flags that apply even if the user overrides CFLAGS. Warnings
+# are errors only in `make check`, so that a compiler with new warnings can
+# still build the program.
 WARNINGS = -pedantic -Wall -Wextra -Wshadow -Wconversion
 ALWAYS   = -std=c11 -D_POSIX_C_SOURCE=200809L -pthread $(WARNINGS)
 COMPILE  = $(CC) $(ALWAYS) $(CPPFLAGS) $(CFLAGS) $(SANITIZE) $(LDFLAGS)
 PROGRAM  = estoraje.c ring.c ring.h
 
-estoraje: $(PROGRAM) ## builds ./estoraje (the default)
+estoraje: $(PROGRAM) ## Build ./estoraje (the default target)
 	$(COMPILE) -o $@ estoraje.c ring.c $(LDLIBS)
 
 # ---------------------------------------------------------------------------
-# Three nodes on this machine, with an etcd each; data, logs and pids in data/
+# A local cluster of three nodes, which keeps its data and logs in data/
 # ---------------------------------------------------------------------------
 
-start: need-cluster estoraje ## starts three nodes, clients on 8000, 8001, 8002
-run: need-cluster estoraje ## the same, and shows their logs; Ctrl-C stops them
-restart: need-cluster estoraje ## stop, then start
-status: ## what the cluster says of itself
-stop: ## stops the nodes
-clear: ## stop, then removes their data
+start: need-cluster estoraje ## Start three nodes on ports 8000, 8001 and 8002
+run: need-cluster estoraje ## Start the nodes and follow their logs until Ctrl-C
+restart: need-cluster estoraje ## Stop the nodes and start them again
+status: ## Print the status of the cluster
+stop: ## Stop the nodes
+clear: ## Stop the nodes and delete their data
 
 start run restart status stop clear:
-	@test/cluster.sh $@
+	@test/tools/cluster.sh $@
 
 # ---------------------------------------------------------------------------
 # Tests: a program each, two at a time, with sanitizers in it and in the server
@@ -102,13 +103,13 @@ bench: estoraje need-bench ## how fast it is; rows="..." measures some
 	@bench/bench.sh
 
 # ---------------------------------------------------------------------------
-# Checks of the source
+# Static checks
 # ---------------------------------------------------------------------------
 
 CHECKS = check-format check-gcc check-clang check-musl-gcc check-tests \
     check-cppcheck
 
-check: need-check $(CHECKS) ## format, three compilers without a warning, cppcheck
+check: need-check $(CHECKS) ## Check formatting, compiler warnings and cppcheck
 
 check-format:
 	clang-format --dry-run -Werror *.[ch] $(wildcard test/*.[ch] bench/*.[ch])
@@ -128,26 +129,29 @@ check-cppcheck:
 	    cppcheck --enable=warning,performance,portability --std=c11 --quiet \
 	    --inline-suppr --error-exitcode=1 estoraje.c ring.c; fi
 
-check-size: ## how much there is to read, and whether it is too much
-	@test/size.sh
+check-size: ## Report the size of each chapter and enforce the limits
+	@test/tools/size.sh
 
 # ---------------------------------------------------------------------------
+# Prerequisites and housekeeping
+# ---------------------------------------------------------------------------
 
-# What targets need, installed from Debian's packages or named.
+# Each need- target installs the Debian packages that are missing, or lists them
+# if it cannot. The arguments have the form COMMAND:PACKAGE or HEADER:PACKAGE.
 CLUSTER = $(firstword $(CC)):gcc stdio.h:libc6-dev etcd:etcd-server curl:curl
 
-need-cluster: ; @test/need.sh $(CLUSTER)
-need-test: ; @test/need.sh $(CLUSTER) cmocka.h:libcmocka-dev
-need-drills: ; @test/need.sh $(CLUSTER) etcdctl:etcd-client
-need-bench: ; @test/need.sh $(CLUSTER) wrk:wrk
+need-cluster: ; @test/tools/need.sh $(CLUSTER)
+need-test: ; @test/tools/need.sh $(CLUSTER) cmocka.h:libcmocka-dev
+need-drills: ; @test/tools/need.sh $(CLUSTER) etcdctl:etcd-client
+need-bench: ; @test/tools/need.sh $(CLUSTER) wrk:wrk
 need-check: need-test
-	@test/need.sh gcc:gcc clang:clang musl-gcc:musl-tools \
+	@test/tools/need.sh gcc:gcc clang:clang musl-gcc:musl-tools \
 	    clang-format:clang-format
 
-clean: ## removes what was built
+clean: ## Delete everything that was built
 	rm -rf estoraje build
 
-help: ## this list
+help: ## Print this list
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1	\2/p' Makefile | expand -t 22
 
 .PHONY: start run restart status stop clear test plants puzzle new hint drills tour bench check $(CHECKS) \
