@@ -1,9 +1,9 @@
 /*
- * ring.h - where data lives: which partition a key is in, and which members of
- * a cluster should keep that partition.
+ * ring.h - Data placement: the partition that a key belongs to, and the nodes
+ * that should store each partition.
  *
- * All of it is arithmetic on what is passed in. Nothing is kept between calls,
- * nothing is logged, and every machine comes to the same answer.
+ * These functions keep no state and return the same results on every machine,
+ * so nodes agree on the placement without communicating.
  */
 #ifndef RING_H
 #define RING_H
@@ -11,48 +11,66 @@
 #include <stddef.h>
 #include <stdint.h>
 
-#define RING_MEMBERS_MAX    64
-#define RING_PARTITIONS_MAX 4096
-#define RING_REPLICAS_MAX   7
+#define RING_MEMBERS_MAX    64   /* Nodes in a cluster. */
+#define RING_PARTITIONS_MAX 4096 /* Partitions in a cluster. */
+#define RING_REPLICAS_MAX   7    /* Replicas of one partition. */
 
-/* A node of the cluster; both strings are the caller's. */
+/* A node of the cluster. The caller owns both strings. */
 struct ring_member {
-    const char *name; /* no other member has it */
-    const char *zone; /* what fails together, a machine or a rack */
+    const char *name; /* Must be unique within the cluster. */
+    const char *zone; /* Its failure domain, such as a machine or a rack. */
 };
 
 /*
- * Says who should keep what. replicas, the caller's, has room for partitions *
- * min(wanted, count) bytes. That minimum is the answer, copies, and
- * replicas[partition * copies + i] is then the index in members of the
- * partition's i-th replica; the first should lead.
- * 0: no memory, or an argument is 0 or over its limit above.
+ * Compute the 128-bit hash of the `key_bytes` bytes at `key` and store it in
+ * `hash`. The key needs no particular alignment. The hash also depends on the
+ * 128-bit `secret`, so a client that does not know the secret cannot construct
+ * keys that collide.
  *
- * The same members get the same answer in whatever order they are given. No
- * partition is twice in a zone while there is another zone for it. No member
- * leads more than the mean plus 5 %, rounded up; nor does it keep more, unless
- * its zone is smaller than others or the partitions are very few. Who joins
- * takes its share from the others, and little else moves.
- *
- * After "Consistent Hashing with Bounded Loads" (Mirrokni, Thorup and
- * Zadimoghaddam, 2016).
+ * The algorithm is SipHash-1-3 with 128-bit output (Aumasson and Bernstein,
+ * "SipHash: a fast short-input PRF", 2012). Every request computes a hash, so
+ * we use the variant that is common in hash tables instead of the slower
+ * SipHash-2-4.
  */
-unsigned ring_assign(const struct ring_member *members, unsigned count,
-                     unsigned partitions, unsigned wanted, uint8_t *replicas);
-
-/*
- * The hash of the n bytes at key under a secret of the cluster: who does not
- * know it cannot make keys that meet. It is SipHash (Aumasson and Bernstein,
- * 2012) with 128 bits of output, in the form 1-3 that hash tables use: it is
- * faster than 2-4, and every request pays for it.
- */
-void ring_hash(const void *key, size_t n, const uint64_t secret[2],
+void ring_hash(const void *key, size_t key_bytes, const uint64_t secret[2],
                uint64_t hash[2]);
 
 /*
- * The partition of a key, from hash[0]: its top bits, as many as it takes to
- * number the partitions, which are a power of two.
+ * Return a key's partition, from 0 to partition_count - 1. `hash` is the first
+ * word of the key's ring_hash(), and `partition_count` must be a power of two.
+ * The partition is given by the most significant bits of the hash.
  */
-unsigned ring_partition(uint64_t hash, unsigned partitions);
+unsigned ring_partition(uint64_t hash, unsigned partition_count);
+
+/*
+ * Assign a replica set to each of `partition_count` partitions, choosing among
+ * the `member_count` nodes in `members`.
+ *
+ * Return the number of replicas per partition, R, which is the smaller of
+ * `replication_factor` and `member_count`. Return 0 and leave `replicas`
+ * unchanged if memory runs out, or if one of the three numbers is 0 or exceeds
+ * its limit above.
+ *
+ * The caller provides `replicas`, an array of partition_count * R elements. On
+ * return, replicas[partition * R + rank] is an index into `members`. Rank 0 is
+ * the partition's preferred leader. No pointer is kept after the call.
+ *
+ * The assignment has these properties:
+ *
+ * - It does not depend on the order of `members`.
+ * - Two replicas of a partition are in the same zone only if every zone
+ *   already has a replica of that partition.
+ * - No node leads more partitions than the average plus 5%, rounded up.
+ * - The same bound holds for the partitions that a node stores, unless the
+ *   zones differ in size or there are very few partitions.
+ * - When a node is added, it takes over partitions from the other nodes, and
+ *   few partitions move between the other nodes.
+ *
+ * The load bound follows Mirrokni, Thorup and Zadimoghaddam, "Consistent
+ * Hashing with Bounded Loads", 2016. ring.c describes the algorithm.
+ */
+unsigned ring_assign(const struct ring_member *members, unsigned member_count,
+                     unsigned partition_count, unsigned replication_factor,
+                     uint8_t *replicas);
 
 #endif
