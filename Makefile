@@ -29,30 +29,38 @@ start run restart status stop clear:
 	@test/tools/cluster.sh $@
 
 # ---------------------------------------------------------------------------
-# Tests: a program each, two at a time, with sanitizers in it and in the server
-# that it starts. `make test-client` runs one of them and shows what it prints.
+# Tests. Each .c file in test/unit and test/integration is a cmocka program.
+# The programs, and the server that they start, are built with sanitizers.
 # ---------------------------------------------------------------------------
 
-TESTS = cluster sim large client people log sim-asan ring_test
+CMOCKA_SOURCES = $(wildcard test/integration/*.c test/unit/*.c)
+TEST_HEADERS   = $(wildcard test/*/*.h)
+TEST_PROGRAMS  = $(basename $(notdir $(CMOCKA_SOURCES))) sim sim-asan
 
-test: need-test ## every test; HISTORIES=N sets how many the simulation runs
+# Two programs run at a time. Those that match these patterns start first, so
+# that the run does not end with one slow program and an idle core.
+SLOWEST = cluster% sim large%
+TESTS   = $(foreach slow,$(SLOWEST),$(filter $(slow),$(TEST_PROGRAMS))) \
+    $(filter-out $(SLOWEST),$(TEST_PROGRAMS))
+RESULTS = $(TESTS:%=build/test/%.result)
+
+test: need-test ## Run all tests (make test-NAME runs one program)
 	@mkdir -p build/test
 	@rm -f $(RESULTS)
 	@$(MAKE) --no-print-directory -k -j2 $(TESTS:%=pass-%); \
 	    test/lib/report.sh summary $(RESULTS)
 
-RESULTS = $(TESTS:%=build/test/%.result)
-
-# Prints one line if the program passes, and all of its output if it fails.
+# Run one program for `make test`. Its output is shown only if it fails.
 pass-%: build/test/% build/asan/estoraje
 	@test/lib/report.sh run $< env $(RUN)
 
+# Run one program and show its output. ONLY=pattern selects tests by name.
 test-%: build/test/% build/asan/estoraje need-test
 	@$(RUN)
 
 RUN = ESTORAJE=$(CURDIR)/build/asan/estoraje \
-    LSAN_OPTIONS=suppressions=$(CURDIR)/test/leaks:print_suppressions=0 \
-    $(WITH_$*) $(FIXED) $<
+    LSAN_OPTIONS=suppressions=$(CURDIR)/test/lib/lsan.supp:print_suppressions=0 \
+    $(WITH_$*) $(NO_ASLR) $<
 
 # The simulation needs nothing but a processor, and leaves it to those that look
 # at a clock. AddressSanitizer takes far longer: a few histories have it.
@@ -60,9 +68,9 @@ HISTORIES    ?= 20000
 WITH_sim      = HISTORIES=$(HISTORIES) nice -n 19
 WITH_sim-asan = HISTORIES=500 nice -n 19
 
-# Sanitizers of some years ago fail at random where the kernel spreads
-# addresses as widely as newer ones do: where it can be asked not to, it is.
-FIXED := $(shell setarch "$$(uname -m)" -R true 2>/dev/null && \
+# Older sanitizers crash at random under the address space randomization of
+# recent kernels, so turn it off where that is allowed.
+NO_ASLR := $(shell setarch "$$(uname -m)" -R true 2>/dev/null && \
     echo setarch "$$(uname -m)" -R)
 
 build/%: SANITIZE = -O1 -fno-omit-frame-pointer \
@@ -73,14 +81,15 @@ build/asan/estoraje: $(PROGRAM)
 	@mkdir -p $(@D)
 	$(COMPILE) -o $@ estoraje.c ring.c $(LDLIBS)
 
-# What they want to see from inside they include; ring_test is linked to it.
-build/test/%: test/%.c $(wildcard test/*.h test/lib/*.h) $(PROGRAM) | need-test
+build/test/%: test/integration/%.c $(TEST_HEADERS) $(PROGRAM) | need-test
 	@mkdir -p $(@D)
-	$(COMPILE) -o $@ $< $(LINKED) -lcmocka $(LDLIBS)
+	$(COMPILE) -o $@ $< -lcmocka $(LDLIBS)
 
-build/test/ring_test: LINKED = ring.c
+build/test/%: test/unit/%.c $(TEST_HEADERS) $(PROGRAM) | need-test
+	@mkdir -p $(@D)
+	$(COMPILE) -o $@ $< ring.c -lcmocka $(LDLIBS)
 
-build/test/sim-asan: test/sim.c $(wildcard test/*.h test/lib/*.h) $(PROGRAM)
+build/test/sim build/test/sim-asan: test/sim.c $(TEST_HEADERS) $(PROGRAM)
 	@mkdir -p $(@D)
 	$(COMPILE) -o $@ $< $(LDLIBS)
 
@@ -106,13 +115,15 @@ bench: estoraje need-bench ## how fast it is; rows="..." measures some
 # Static checks
 # ---------------------------------------------------------------------------
 
+TEST_SOURCES = $(wildcard test/*.[ch] test/*/*.[ch] bench/*.[ch])
+
 CHECKS = check-format check-gcc check-clang check-musl-gcc check-tests \
     check-cppcheck
 
 check: need-check $(CHECKS) ## Check formatting, compiler warnings and cppcheck
 
 check-format:
-	clang-format --dry-run -Werror *.[ch] $(wildcard test/*.[ch] bench/*.[ch])
+	clang-format --dry-run -Werror *.[ch] $(TEST_SOURCES)
 
 check-gcc check-clang check-musl-gcc: check-%:
 	@mkdir -p build/check
@@ -120,7 +131,7 @@ check-gcc check-clang check-musl-gcc: check-%:
 
 check-tests:
 	@mkdir -p build/check
-	for cc in gcc clang; do for file in test/*.c bench/*.c; do \
+	for cc in gcc clang; do for file in $(filter %.c,$(TEST_SOURCES)); do \
 	    $$cc $(ALWAYS) -Werror -O2 -c -o build/check/test.o $$file || exit; \
 	done; done
 

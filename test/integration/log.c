@@ -4,7 +4,7 @@
    each of it the node says what is wrong, or answers what was acknowledged,
    and never a wrong byte. */
 
-#include "harness.h"
+#include "../lib/harness.h"
 
 #include <pthread.h>
 
@@ -18,7 +18,7 @@ enum {
 static struct server *node_new(const char *name) {
     struct server *s = server_new(name);
 
-    server_args(s, "-port 0 -peerPort 0 -partitions 1");
+    server_add_args(s, "-port 0 -peerPort 0 -partitions 1");
     return s;
 }
 
@@ -33,9 +33,9 @@ static const char *log_path(const struct server *s) {
 /* Waits for the outcome of a start: true for ready, false for exit code 1 with
    a last line that names the file. */
 static bool started(struct server *s) {
-    long until = now_ms() + LIMIT_MS;
+    long until = now_ms() + TIMEOUT_MS;
 
-    while (!server_said_ready(s)) {
+    while (!server_logged_ready(s)) {
         int status;
 
         if (waitpid(s->pid, &status, WNOHANG) == s->pid) {
@@ -49,7 +49,7 @@ static bool started(struct server *s) {
             return false;
         }
         check(now_ms() < until, "neither ready nor ended");
-        pause_ms(1);
+        sleep_ms(1);
     }
     return true;
 }
@@ -60,12 +60,12 @@ static void ask(const struct server *s, const char *method, const char *target,
                 const char *body, int status, const char *gives) {
     struct client c = client_make(s->port);
 
-    client_text(&c, method, target, body);
+    client_request_text(&c, method, target, body);
     check(c.status == status, "%s %s: %d, not %d: %s", method, target, c.status,
           status, c.body);
     check(gives == NULL || strcmp(c.body, gives) == 0, "%s %s: %s, not %s",
           method, target, c.body, gives);
-    client_end(&c);
+    client_free(&c);
 }
 
 /* ---- Files that are not as they were left ---------------------------- */
@@ -81,7 +81,7 @@ static void test_cut(void **state) {
 
     (void)state;
     server_start(s);
-    server_ready(s);
+    server_wait_ready(s);
     ask(s, "PUT", "/a", "one", 201, NULL);
     ask(s, "PUT", "/b", "two", 201, NULL);
     from = file_size(log_path(s));
@@ -124,12 +124,12 @@ static bool flip_judge(struct server *s, size_t bit) {
     for (int i = 0; ready && i <= 1; i++) {
         struct client c = client_make(s->port);
 
-        client_text(&c, "GET", i == 0 ? "/a" : "/b", NULL);
+        client_request_text(&c, "GET", i == 0 ? "/a" : "/b", NULL);
         check(c.status == 200 ? strcmp(c.body, values[i]) == 0
                               : c.status == 500 || (c.status == 404 && i == 1),
               "bit %zu of byte %zu: %s is %d %s", bit % 8, bit / 8, values[i],
               c.status, c.body);
-        client_end(&c);
+        client_free(&c);
     }
     if (ready)
         server_kill(s);
@@ -146,7 +146,7 @@ static void test_flip(void **state) {
     for (int i = 0; i < SIDE_BY_SIDE; i++) {
         s[i] = node_new("flip");
         server_start(s[i]);
-        server_ready(s[i]);
+        server_wait_ready(s[i]);
         ask(s[i], "PUT", "/a", "one", 201, NULL);
         ask(s[i], "PUT", "/b", "two", 201, NULL);
         server_stop(s[i]);
@@ -194,12 +194,12 @@ static void test_damage(void **state) {
 
     (void)state;
     server_start(s);
-    server_ready(s);
+    server_wait_ready(s);
     ask(s, "PUT", "/first", "first-value", 201, NULL);
     ask(s, "PUT", "/middle", "middle-value", 201, NULL);
     ask(s, "PUT", "/last", "last-value", 201, NULL);
 
-    part("a value that rots");
+    print_step("a value that rots");
     log_flip(s, "middle-value", 3);
     ask(s, "GET", "/middle", NULL, 500, NULL);
     ask(s, "GET", "/first", NULL, 200, "first-value");
@@ -207,7 +207,7 @@ static void test_damage(void **state) {
     ask(s, "GET", "/middle", NULL, 200, "middle-again");
     server_stop(s);
 
-    part("a key");
+    print_step("a key");
     log_flip(s, "first", 0);
     before = file_read(log_path(s), &n);
     server_start(s);
@@ -219,7 +219,7 @@ static void test_damage(void **state) {
     check(n == m && memcmp(before, after, n) == 0, "the log was changed");
     free(before);
     free(after);
-    server_args(s, "-acceptDamage");
+    server_add_args(s, "-acceptDamage");
     server_start(s);
     check(started(s), "it does not start");
     ask(s, "GET", "/middle", NULL, 200, "middle-again");
@@ -227,9 +227,9 @@ static void test_damage(void **state) {
     ask(s, "PUT", "/first", "first-again", 201, NULL);
     server_stop(s);
 
-    part("the log of another cluster");
+    print_step("the log of another cluster");
     server_start(other);
-    server_ready(other);
+    server_wait_ready(other);
     server_stop(other);
     before = file_read(log_path(s), &n);
     check(file_write(log_path(other), before, n), "write");
@@ -237,7 +237,7 @@ static void test_damage(void **state) {
     server_start(other);
     check(!started(other), "it starts");
 
-    part("a wrong digit in what says who it is");
+    print_step("a wrong digit in what says who it is");
     snprintf(path, sizeof path, "%s/node", s->dir);
     log = file_read(path, &n);
     for (size_t i = 0; i < n - 1; i += 7) {
@@ -253,19 +253,19 @@ static void test_damage(void **state) {
 /* -dump prints a line for each record. */
 static void test_dump(void **state) {
     struct server *s = node_new("dump");
-    struct output o;
+    struct command_result o;
 
     (void)state;
     server_start(s);
-    server_ready(s);
+    server_wait_ready(s);
     ask(s, "PUT", "/some/key", "1", 201, NULL);
     ask(s, "PUT", "/a%0Ab", "1", 201, NULL);
     ask(s, "DELETE", "/some/key", NULL, 204, NULL);
     server_stop(s);
-    run(&o, "%s -dump %s", the_run.exe, log_path(s));
-    check(o.code == 0 && text_count(o.out, "\n") == 3 &&
+    run_command(&o, "%s -dump %s", sandbox.binary, log_path(s));
+    check(o.exit_code == 0 && text_count(o.out, "\n") == 3 &&
               text_count(o.out, "some/key") == 2,
-          "%d %s%s", o.code, o.out, o.err);
+          "%d %s%s", o.exit_code, o.out, o.err);
 }
 
 /* ---- kill -9 --------------------------------------------------------- */
@@ -288,12 +288,12 @@ static void *writer_main(void *arg) {
     snprintf(target, sizeof target, "/w/%d", w->id);
     for (;;) {
         value[snprintf(value, 20, "%ld", w->acked + 1)] = ' ';
-        client_text(&c, "PUT", target, value);
+        client_request_text(&c, "PUT", target, value);
         if (c.status != 201 && c.status != 204)
             break;
         w->acked++;
     }
-    client_end(&c);
+    client_free(&c);
     return NULL;
 }
 
@@ -307,7 +307,7 @@ static void writers_check(const struct server *s, const long *acked) {
         long seen;
 
         snprintf(target, sizeof target, "/w/%d", i);
-        client_text(&c, "GET", target, NULL);
+        client_request_text(&c, "GET", target, NULL);
         seen = c.status == 200 ? strtol(c.body, NULL, 10) : 0;
         check(c.status == 200 || (c.status == 404 && acked[i] == 0), "%s: %d",
               target, c.status);
@@ -317,7 +317,7 @@ static void writers_check(const struct server *s, const long *acked) {
         check(seen == 0 || c.body_len == 1999, "%zu bytes", c.body_len);
         writers[i].acked = seen > writers[i].acked ? seen : writers[i].acked;
     }
-    client_end(&c);
+    client_free(&c);
 }
 
 /* 64 write, the directory is copied meanwhile, and then the node is killed:
@@ -326,11 +326,11 @@ static void writers_check(const struct server *s, const long *acked) {
 static void test_kill(void **state) {
     struct server *s = node_new("killed");
     long acked[WRITERS];
-    struct output o;
+    struct command_result o;
 
     (void)state;
     server_start(s);
-    server_ready(s);
+    server_wait_ready(s);
     for (int round = 0; round < 10; round++) {
         struct server *copy = node_new("copy");
 
@@ -341,21 +341,21 @@ static void test_kill(void **state) {
                                  &writers[i]) == 0,
                   "no thread");
         }
-        pause_ms(50 + 37 * round); /* of chance: any moment will do */
+        sleep_ms(50 + 37 * round); /* of chance: any moment will do */
         for (int i = 0; i < WRITERS; i++)
             acked[i] = writers[i].acked;
-        run(&o, "cp -r %s %s", s->dir, copy->dir);
+        run_command(&o, "cp -r %s %s", s->dir, copy->dir);
         server_kill(s);
         for (int i = 0; i < WRITERS; i++)
             pthread_join(writers[i].thread, NULL);
         server_start(copy);
-        server_ready(copy);
+        server_wait_ready(copy);
         writers_check(copy, acked);
         server_kill(copy);
         for (int i = 0; i < WRITERS; i++)
             acked[i] = writers[i].acked;
         server_start(s);
-        server_ready(s);
+        server_wait_ready(s);
         writers_check(s, acked);
     }
     server_stop(s);
@@ -373,7 +373,7 @@ static void test_compaction(void **state) {
 
     (void)state;
     server_start(s);
-    server_ready(s);
+    server_wait_ready(s);
     memset(value, 'a', 3 * SIZE);
     ask(s, "PUT", "/c/0", value, 201, NULL);
     value[SIZE] = '\0';
@@ -382,8 +382,8 @@ static void test_compaction(void **state) {
         snprintf(target, sizeof target, "/c/%d", i % KEYS);
         ask(s, "PUT", target, value, i > 0 && i < KEYS ? 201 : 204, NULL);
     }
-    wait_until(file_size(log_path(s)) < 3 * KEYS * SIZE, LIMIT_MS, "%ld bytes",
-               file_size(log_path(s)));
+    wait_until(file_size(log_path(s)) < 3 * KEYS * SIZE, TIMEOUT_MS,
+               "%ld bytes", file_size(log_path(s)));
     for (int turn = 0; turn <= 1; turn++) {
         for (int i = 0; i < KEYS; i++) {
             snprintf(target, sizeof target, "/c/%d", i);
@@ -391,14 +391,14 @@ static void test_compaction(void **state) {
         }
         server_kill(s);
         server_start(s);
-        server_ready(s);
+        server_wait_ready(s);
     }
     for (int i = 0; i < KEYS; i++) {
         snprintf(target, sizeof target, "/c/%d", i);
         ask(s, "DELETE", target, NULL, 204, NULL);
     }
-    wait_until(file_size(log_path(s)) < KEYS * SIZE / 2, LIMIT_MS, "%ld bytes",
-               file_size(log_path(s)));
+    wait_until(file_size(log_path(s)) < KEYS * SIZE / 2, TIMEOUT_MS,
+               "%ld bytes", file_size(log_path(s)));
     server_stop(s);
 }
 
@@ -419,7 +419,7 @@ static void test_compaction_fast(void **state) {
                              "Content-Length: %d\r\n\r\n%0*d",
                              i, SIZE, SIZE, i);
     server_start(s);
-    server_ready(s);
+    server_wait_ready(s);
     for (int i = 0; i < CLIENTS; i++) {
         c[i] = client_make(s->port);
         check(client_connect(&c[i]), "connect");
@@ -428,12 +428,13 @@ static void test_compaction_fast(void **state) {
         for (int i = 0; i < CLIENTS; i++)
             check(client_send(&c[i], batch, n), "send");
         for (int i = 0; i < CLIENTS * KEYS; i++)
-            check(client_read(&c[i / KEYS], false) / 100 == 2, "write");
+            check(client_read_response(&c[i / KEYS], false) / 100 == 2,
+                  "write");
         size = file_size(log_path(s));
         most = size > most ? size : most;
     }
     for (int i = 0; i < CLIENTS; i++)
-        client_end(&c[i]);
+        client_free(&c[i]);
     written *= CLIENTS;
     check(most < written / 2, "%ld bytes of %ld", most, written);
     server_stop(s);
@@ -450,13 +451,13 @@ static void test_compaction_damaged(void **state) {
     size_t len;
 
     (void)state;
-    server_args(s, "-port 0 -peerPort 0 -partitions 2");
+    server_add_args(s, "-port 0 -peerPort 0 -partitions 2");
     for (int i = 0; i < 2; i++)
         snprintf(path[i], sizeof path[i], "%s/00%d.log", s->dir, i);
     memset(value, 'v', SIZE);
     for (int round = 0; round < 5; round++) {
         server_start(s);
-        server_ready(s);
+        server_wait_ready(s);
         for (int i = 0; i < KEYS; i++) {
             snprintf(target, sizeof target, "/d/%d", i);
             ask(s, "PUT", target, value, round == 0 ? 201 : 204, NULL);
@@ -471,13 +472,13 @@ static void test_compaction_damaged(void **state) {
             free(log);
         }
     }
-    wait_until(file_size(path[1]) < KEYS * SIZE, LIMIT_MS, "%ld bytes",
+    wait_until(file_size(path[1]) < KEYS * SIZE, TIMEOUT_MS, "%ld bytes",
                file_size(path[1]));
     c = client_make(s->port);
-    wait_until(client_text(&c, "GET", "/_ready", NULL) == 200 &&
+    wait_until(client_request_text(&c, "GET", "/_ready", NULL) == 200 &&
                    strstr(c.body, "damaged") != NULL,
-               LIMIT_MS, "%s", c.body);
-    client_end(&c);
+               TIMEOUT_MS, "%s", c.body);
+    client_free(&c);
     server_stop(s);
 }
 
@@ -490,10 +491,11 @@ static int fill(const struct server *s, int from, size_t size) {
     memset(value, 'f', size);
     do {
         snprintf(target, sizeof target, "/f/%d", from++);
-        client_text(&c, "PUT", target, value);
+        client_request_text(&c, "PUT", target, value);
     } while (c.status == 201);
-    check(c.status == 507 && text_one_line(c.body), "%d %s", c.status, c.body);
-    client_end(&c);
+    check(c.status == 507 && text_is_one_line(c.body), "%d %s", c.status,
+          c.body);
+    client_free(&c);
     free(value);
     return from - 1;
 }
@@ -513,42 +515,45 @@ static void filled_check(const struct server *s, int deleted, int count) {
    room.  The disk is a small one in a name space that is gone with the process
    that holds it. */
 static void test_full_disk(void **state) {
-    struct server *disk = server_plain("disk", "unshare -rm sh -c");
-    struct server *s = server_plain("full", the_run.exe);
+    struct server *disk = server_new_command("disk", "unshare -rm sh -c");
+    struct server *s = server_new_command("full", sandbox.binary);
     char dir[MAX_PATH], text[32], *value;
     struct client c;
-    struct output o;
+    struct command_result o;
     int count;
 
     (void)state;
     require_private_mounts();
-    server_args(disk,
-                "'mkdir %s && cd %s && mount -t tmpfs -o size=4m none %s && "
-                "echo mounted && exec tail -f /dev/null %s'",
-                disk->dir, disk->dir, disk->dir, disk->dir);
+    server_add_args(
+        disk,
+        "'mkdir %s && cd %s && mount -t tmpfs -o size=4m none %s && "
+        "echo mounted && exec tail -f /dev/null %s'",
+        disk->dir, disk->dir, disk->dir, disk->dir);
     server_start(disk);
-    wait_until(file_size(disk->log) > 0, LIMIT_MS, "the disk is not mounted");
+    wait_until(file_size(disk->log_path) > 0, TIMEOUT_MS,
+               "the disk is not mounted");
     snprintf(dir, sizeof dir, "/proc/%d/root%.400s/d", (int)disk->pid,
              disk->dir);
     memcpy(s->dir, dir, sizeof dir);
-    server_args(s, "-dataPath %s -port 0 -peerPort 0 -partitions 32", s->dir);
+    server_add_args(s, "-dataPath %s -port 0 -peerPort 0 -partitions 32",
+                    s->dir);
     server_start(s);
-    server_ready(s);
+    server_wait_ready(s);
     count = fill(s, 0, 100000);
     count = fill(s, count, 10000);
     count = fill(s, count, 1000);
     count = fill(s, count, 1);
     c = client_make(s->port);
-    wait_until(client_text(&c, "GET", "/_ready", NULL) == 200 &&
+    wait_until(client_request_text(&c, "GET", "/_ready", NULL) == 200 &&
                    strstr(c.body, "degraded: ") != NULL,
                5000, "%d %s", c.status, c.body);
     ask(s, "PUT", "/f/0", "other", 507, NULL);
     filled_check(s, 0, count);
 
-    part("%d values; a restart, and deletes", count);
+    print_step("%d values; a restart, and deletes", count);
     server_kill(s);
     server_start(s);
-    server_ready(s);
+    server_wait_ready(s);
     filled_check(s, 0, count);
     for (int i = 0; i < count - 10; i++) {
         snprintf(text, sizeof text, "/f/%d", i);
@@ -556,21 +561,22 @@ static void test_full_disk(void **state) {
     }
     filled_check(s, count - 10, count);
     c.port = s->port;
-    client_drop(&c);
+    client_disconnect(&c);
     value = calloc(1, 1000001);
     memset(value, 'x', 1000000); /* as much as the first ten had */
-    wait_until(client_text(&c, "PUT", "/room", value) < 300, LIMIT_MS, "%d %s",
-               c.status, c.body);
+    wait_until(client_request_text(&c, "PUT", "/room", value) < 300, TIMEOUT_MS,
+               "%d %s", c.status, c.body);
     free(value);
-    client_end(&c);
+    client_free(&c);
     server_stop(s);
-    run(&o, "cd %s; set *.log; mv $1 t; mv $2 $1; mv t $2", dir);
+    run_command(&o, "cd %s; set *.log; mv $1 t; mv $2 $1; mv t $2", dir);
     server_start(s);
-    check(o.code == 0 && !started(s), "it starts, though logs changed places");
+    check(o.exit_code == 0 && !started(s),
+          "it starts, though logs changed places");
 }
 
 int main(void) {
-#define OWN(test) cmocka_unit_test_teardown(test, servers_end)
+#define OWN(test) cmocka_unit_test_teardown(test, servers_teardown)
     const struct CMUnitTest tests[] = {
         OWN(test_cut),
         OWN(test_flip),
@@ -583,6 +589,6 @@ int main(void) {
         OWN(test_compaction_damaged),
     };
 
-    run_begin(1200);
+    harness_init(1200);
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

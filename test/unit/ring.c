@@ -8,7 +8,7 @@
 
 #include <cmocka.h>
 
-#include "../ring.h"
+#include "../../ring.h"
 
 /* A cluster and the answer for it. */
 struct crew {

@@ -6,7 +6,7 @@
    A program without sanitizers (ESTORAJE=./estoraje build/test/large) gets
    larger values, and its memory and times are judged: nothing else should run. */
 
-#include "harness.h"
+#include "../lib/harness.h"
 
 #include <limits.h>
 #include <pthread.h>
@@ -50,7 +50,7 @@ static const char *job_next(const struct job *j, size_t *n) {
     long room, left = j->size - j->done;
 
     while ((room = j->limit - j->done) <= 0)
-        pause_ms(1);
+        sleep_ms(1);
     left = left < PIECE ? left : PIECE;
     *n = (size_t)(room < left ? room : left);
     return bytes +
@@ -72,7 +72,7 @@ static void job_send(struct job *j) {
         j->done += (long)n;
     }
     client_send(&j->c, "0\r\n\r\n", framed * 5);
-    client_read(&j->c, false);
+    client_read_response(&j->c, false);
 }
 
 /* Reads an answer, and compares the value as far as it comes. */
@@ -80,18 +80,18 @@ static void job_receive(struct job *j) {
     struct client *c = &j->c;
     char length[32];
 
-    j->wrong = client_read(c, true) / 100 == 2 &&
+    j->wrong = client_read_response(c, true) / 100 == 2 &&
                (!client_header(c, "Content-Length", length, sizeof length) ||
                 strtol(length, NULL, 10) != j->size);
     while (!j->wrong && j->done < j->size &&
-           (c->from < c->len || client_fill(c) > 0)) {
-        size_t n, came = c->len - c->from;
+           (c->input_offset < c->input_len || client_receive(c) > 0)) {
+        size_t n, came = c->input_len - c->input_offset;
         const char *p = job_next(j, &n);
 
         n = n < came ? n : came;
-        j->wrong = memcmp(c->in + c->from, p, n) != 0;
+        j->wrong = memcmp(c->input + c->input_offset, p, n) != 0;
         j->done += j->wrong ? 0 : (long)n;
-        c->from += n;
+        c->input_offset += n;
     }
 }
 
@@ -117,7 +117,7 @@ static void *job_main(void *arg) {
 /* Lets a transfer go on up to a limit, and waits until it is there. */
 static void job_reach(struct job *j, long limit) {
     j->limit = limit;
-    wait_until(j->done == limit, LIMIT_MS, "%s of %d: %ld bytes, not %ld",
+    wait_until(j->done == limit, TIMEOUT_MS, "%s of %d: %ld bytes, not %ld",
                j->method, j->key, (long)j->done, limit);
 }
 
@@ -143,7 +143,7 @@ static struct job *job_begin(struct job what) {
 /* Lets a transfer go on to its end, wherever that is. */
 static void job_finish(struct job *j) {
     j->limit = LONG_MAX;
-    wait_until(j->ended, 6 * LIMIT_MS, "%s of %d: only %ld bytes", j->method,
+    wait_until(j->ended, 6 * TIMEOUT_MS, "%s of %d: only %ld bytes", j->method,
                j->key, (long)j->done);
 }
 
@@ -166,7 +166,7 @@ static int jobs_drop(void **state) {
 
         shutdown(j->c.fd, SHUT_RDWR);
         job_finish(j);
-        client_end(&j->c);
+        client_free(&j->c);
     }
     return 0;
 }
@@ -176,30 +176,30 @@ static int jobs_drop(void **state) {
 /* Waits until all nodes are there and have what they should. */
 static void nodes_mend(void) {
     for (int i = 0; i < NODES; i++)
-        wait_until(server_content(nodes[i], NODES), 2 * LIMIT_MS,
+        wait_until(server_sees_stable_cluster(nodes[i], NODES), 2 * TIMEOUT_MS,
                    "%s is not content", nodes[i]->name);
 }
 
 /* Starts all of them; a cmocka setup. */
 static int nodes_begin(void **state) {
     (void)state;
-    slow = sanitized();
+    slow = binary_is_sanitized();
     most = slow ? 100000000 : 2000000000;
     medium = slow ? 4000000 : 16000000;
     for (int i = 0; i < PERIOD + PIECE; i++)
-        bytes[i] = i < PERIOD ? (char)(random_next(&the_run.random) >> 32)
+        bytes[i] = i < PERIOD ? (char)(random_next(&sandbox.random) >> 32)
                               : bytes[i - PERIOD];
     etcd_start();
     for (int i = 0; i < NODES; i++) {
-        int port = port_pair();
+        int port = port_reserve_pair();
 
         nodes[i] = server_new("large");
-        server_args(
+        server_add_args(
             nodes[i],
             "-name node%d -port %d -peerPort %d -partitions 16 -etcd %s", i,
             port, port - 1, etcd_url);
         server_start(nodes[i]);
-        server_ready(nodes[i]);
+        server_wait_ready(nodes[i]);
     }
     nodes_mend();
     return 0;
@@ -207,12 +207,13 @@ static int nodes_begin(void **state) {
 
 /* The node that does not have a key, once all is where it should be. */
 static int node_without(int key) {
-    struct output o;
+    struct command_result o;
     char port[16];
     int i = -1;
 
     nodes_mend();
-    run(&o, "curl -sS 127.0.0.1:%d/_nodes/large/%d", nodes[0]->port, key);
+    run_command(&o, "curl -sS 127.0.0.1:%d/_nodes/large/%d", nodes[0]->port,
+                key);
     check(text_count(o.out, "127.0.0.1:") == NODES - 1, "%s", o.out);
     do
         sprintf(port, ":%d\"", nodes[++i]->port);
@@ -222,9 +223,9 @@ static int node_without(int key) {
 
 /* The number behind a word in what a command says of a port or a process. */
 static double number_of(const char *word, const char *command, int whom) {
-    struct output o;
+    struct command_result o;
 
-    run(&o, command, whom);
+    run_command(&o, command, whom);
     check(number_after(o.out, word) >= 0, "no %s in: %s%s", word, o.out, o.err);
     return number_after(o.out, word);
 }
@@ -301,16 +302,16 @@ static void jobs_end(int status) {
         long sent = now_ms();
 
         sprintf(key, "/small/%ld", asked % 50);
-        check(client_text(&c, "PUT", key, "1") / 100 == 2 &&
-                  client_text(&c, "GET", key, NULL) == 200,
+        check(client_request_text(&c, "PUT", key, "1") / 100 == 2 &&
+                  client_request_text(&c, "GET", key, NULL) == 200,
               "%d: %s", c.status, c.body);
-        client_end(&c);
+        client_free(&c);
         longest = now_ms() - sent > longest ? now_ms() - sent : longest;
         asked++;
-        check(now_ms() < began + 6 * LIMIT_MS, "%d goes on", i);
+        check(now_ms() < began + 6 * TIMEOUT_MS, "%d goes on", i);
     }
-    part("%d in %ld ms; meanwhile %ld times a small one, in up to %ld ms",
-         job_count, now_ms() - began, asked, longest);
+    print_step("%d in %ld ms; meanwhile %ld times a small one, in up to %ld ms",
+               job_count, now_ms() - began, asked, longest);
     check(longest < (slow ? 5000 : 500), "%ld ms", longest);
     for (int i = 0; i < job_count; i++)
         job_end(&jobs[i], status);
@@ -323,7 +324,7 @@ static void test_many(void **state) {
     static const char status[] = "curl -sS 127.0.0.1:%d/_cluster_status";
     int without = node_without(MANY);
     double view = number_of("\"epoch\"", status, nodes[0]->port);
-    struct output o;
+    struct command_result o;
 
     (void)state;
     for (int i = 0; i < UPLOADS; i++)
@@ -336,7 +337,8 @@ static void test_many(void **state) {
         GET(.node = i / 2 % NODES, .key = MANY + i, .size = medium);
     jobs_end(200);
     job_end(PUT(.key = MANY, .size = BLOCK - 1), 204); /* not in parts */
-    run(&o,
+    run_command(
+        &o,
         "curl -sSZ --parallel-max 300 -o /dev/null -w '%%{http_code}\n' "
         "'127.0.0.1:%d/large/%d#[1-600]' | sort | uniq -c",
         nodes[without]->port, MANY);
@@ -374,9 +376,9 @@ static void test_deaths(void **state) {
 
 /* The bytes of all logs. */
 static long logs_size(void) {
-    struct output o;
+    struct command_result o;
 
-    run(&o, "du -cb %s/*/*.log | tail -n 1", the_run.dir);
+    run_command(&o, "du -cb %s/*/*.log | tail -n 1", sandbox.dir);
     return strtol(o.out, NULL, 10);
 }
 
@@ -385,7 +387,7 @@ static long logs_size(void) {
 static void test_room(void **state) {
     struct client c = client_make(nodes[0]->port);
     struct job *held, *slowly, *half;
-    struct output o;
+    struct command_result o;
     long began;
 
     (void)state;
@@ -398,21 +400,22 @@ static void test_room(void **state) {
     job_end(PUT(.key = REPLACED, .version = 1, .size = SOME), 204);
     job_finish(held);
     job_end(GET(.key = UNFINISHED), 404);
-    run(&o,
-        "at=127.0.0.1:%d; curl -sS \"$at/?list\" | sed s,^,$at/, | "
-        "xargs curl -sSX DELETE -w '%%{http_code}\n' | sort -u",
-        nodes[0]->port);
+    run_command(&o,
+                "at=127.0.0.1:%d; curl -sS \"$at/?list\" | sed s,^,$at/, | "
+                "xargs curl -sSX DELETE -w '%%{http_code}\n' | sort -u",
+                nodes[0]->port);
     check(strcmp(o.out, "204\n") == 0, "no key, but listed: %s", o.out);
-    for (began = now_ms(); logs_size() > SOME; pause_ms(100)) {
+    for (began = now_ms(); logs_size() > SOME; sleep_ms(100)) {
         check(now_ms() < began + (120000 << slow), "%ld bytes", logs_size());
         for (int i = 0; i < 2; i++) /* this log is compacted again and again */
-            client_ask(&c, "PUT", "/large/3", NULL, bytes, 250000);
+            client_request(&c, "PUT", "/large/3", NULL, bytes, 250000);
         slowly->limit = 1 + (now_ms() - began) * (SOME / 200000);
     }
-    client_end(&c);
+    client_free(&c);
     job_finish(slowly);
-    part("%ld after %ld ms; readers got %ld and %ld of %d bytes", logs_size(),
-         now_ms() - began, (long)held->done, (long)slowly->done, SOME);
+    print_step("%ld after %ld ms; readers got %ld and %ld of %d bytes",
+               logs_size(), now_ms() - began, (long)held->done,
+               (long)slowly->done, SOME);
     check(!held->wrong && !slowly->wrong, "bytes of another value");
     check_turns();
 }
@@ -422,7 +425,7 @@ int main(void) {
     const struct CMUnitTest tests[] = {TEST(test_any_size), TEST(test_many),
                                        TEST(test_deaths), TEST(test_room)};
 
-    files_in_memory(12);
-    run_begin(900);
-    return cmocka_run_group_tests(tests, nodes_begin, servers_end);
+    sandbox_prefer_memory(12);
+    harness_init(900);
+    return cmocka_run_group_tests(tests, nodes_begin, servers_teardown);
 }

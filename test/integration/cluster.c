@@ -8,10 +8,10 @@
 
    SECONDS=60 is for how long nodes fail in the first test. */
 
-#include "harness.h"
-#include "lib/history.h"
+#include "../lib/harness.h"
+#include "../lib/history.h"
 
-#include "../ring.c"
+#include "../../ring.c"
 
 #include <stdatomic.h>
 
@@ -107,7 +107,7 @@ struct link {
 /* Waits while the ends of a link are cut off from each other. */
 static void link_wait(const struct link *l) {
     while (atomic_load(&cut) == l->ends)
-        pause_ms(2);
+        sleep_ms(2);
 }
 
 /* Passes on what comes until one side closes; then the other learns it. */
@@ -167,7 +167,7 @@ static void *link_main(void *arg) {
     pthread_t thread;
 
     free(arg);
-    to.limit_ms = 1000 * LIMIT_MS;
+    to.timeout_ms = 1000 * TIMEOUT_MS;
     there.ends |= link_caller(there.from);
     link_wait(&there);
     if (client_connect(&to)) {
@@ -178,7 +178,7 @@ static void *link_main(void *arg) {
         link_pump(&there);
         pthread_join(thread, NULL);
     }
-    client_end(&to);
+    client_free(&to);
     close(there.from);
     return NULL;
 }
@@ -194,7 +194,7 @@ static void *relay_main(void *arg) {
 
         setsockopt(fd, IPPROTO_TCP, TCP_NODELAY, &one, sizeof one);
         l->from = fd;
-        l->to = n->server->peer; /* the port, at first */
+        l->to = n->server->peer_port; /* the port, at first */
         l->ends = 1u << (n - nodes);
         if (pthread_create(&thread, NULL, link_main, l) != 0 ||
             pthread_detach(thread) != 0)
@@ -208,7 +208,7 @@ static void relay_open(struct node *n) {
     struct sockaddr_in a = {.sin_family = AF_INET};
     int one = 1;
 
-    a.sin_port = htons((uint16_t)n->server->peer);
+    a.sin_port = htons((uint16_t)n->server->peer_port);
     a.sin_addr.s_addr = htonl(INADDR_LOOPBACK + 1);
     n->listener = socket(AF_INET, SOCK_STREAM, 0);
     setsockopt(n->listener, SOL_SOCKET, SO_REUSEADDR, &one, sizeof one);
@@ -235,13 +235,13 @@ static struct node *node_new(int i, const char *flags) {
 
     snprintf(name, sizeof name, "node%d", i + 1);
     n->server = server_new(name);
-    n->server->port = port_pair();
-    n->server->peer = n->server->port - 1;
+    n->server->port = port_reserve_pair();
+    n->server->peer_port = n->server->port - 1;
     n->listener = -1;
-    server_args(n->server,
-                "-name %s -host 127.0.0.2 -listen 127.0.0.1 -port %d "
-                "-peerPort %d %s",
-                name, n->server->port, n->server->peer, flags);
+    server_add_args(n->server,
+                    "-name %s -host 127.0.0.2 -listen 127.0.0.1 -port %d "
+                    "-peerPort %d %s",
+                    name, n->server->port, n->server->peer_port, flags);
     return n;
 }
 
@@ -257,7 +257,7 @@ static void node_start(struct node *n) {
 static void node_end(struct node *n, int signal) {
     if (signal == SIGKILL)
         relay_shut(n);
-    server_signal(n->server, signal, signal == SIGKILL ? 128 + SIGKILL : 0);
+    server_stop_with(n->server, signal, signal == SIGKILL ? 128 + SIGKILL : 0);
     if (signal != SIGKILL)
         relay_shut(n);
 }
@@ -273,7 +273,7 @@ static int nodes_end(void **state) {
         if (node_runs(&nodes[i]))
             relay_shut(&nodes[i]);
     memset(nodes, 0, sizeof nodes);
-    return servers_end(state);
+    return servers_teardown(state);
 }
 
 /* Whether all nodes that run say that all of them are well, and that all data
@@ -284,8 +284,8 @@ static bool cluster_whole(void) {
     for (int i = 0; i < NODES; i++)
         running += node_runs(&nodes[i]);
     for (int i = 0; i < NODES; i++)
-        content +=
-            node_runs(&nodes[i]) && server_content(nodes[i].server, running);
+        content += node_runs(&nodes[i]) &&
+                   server_sees_stable_cluster(nodes[i].server, running);
     return content == running;
 }
 
@@ -293,8 +293,8 @@ static bool cluster_whole(void) {
 static void cluster_mend(void) {
     for (int i = 0; i < NODES; i++)
         if (node_runs(&nodes[i]))
-            server_ready(nodes[i].server);
-    wait_until(cluster_whole(), 2 * LIMIT_MS, "it does not become whole");
+            server_wait_ready(nodes[i].server);
+    wait_until(cluster_whole(), 2 * TIMEOUT_MS, "it does not become whole");
 }
 
 /* Writes or reads keys in many partitions through a node; whether all went well
@@ -308,10 +308,10 @@ static bool keys_ask(int node, const char *method, const char *query) {
 
         snprintf(value, sizeof value, "value %d", i);
         snprintf(target, sizeof target, "/spread/%d%s", i, query);
-        client_text(&c, method, target, write ? value : NULL);
+        client_request_text(&c, method, target, write ? value : NULL);
         good = c.status / 100 == 2 && (write || strcmp(c.body, value) == 0);
     }
-    client_end(&c);
+    client_free(&c);
     return good;
 }
 
@@ -336,7 +336,7 @@ struct worker {
 static struct load {
     struct worker workers[CLIENTS];
     struct history *history;
-    long limit_ms;        /* the longest that a request may take */
+    long timeout_ms;      /* the longest that a request may take */
     pthread_mutex_t lock; /* of all below */
     bool stop;
     bool asked[NODES];       /* clients ask this node */
@@ -392,7 +392,7 @@ static void worker_turn(struct worker *w) {
         i = (int)(random_next(&w->random) % NODES);
     while (!load.asked[i] || (load.trouble[i] % 2 == 1 && w->number % 4 != 0));
     pthread_mutex_unlock(&load.lock);
-    client_end(&w->client);
+    client_free(&w->client);
     w->client = client_make(nodes[i].server->port);
     w->node = i;
 }
@@ -468,7 +468,7 @@ static void worker_judge(const struct worker *w, const struct history_op *op,
     load.unknown += status == 504;
     if (calm && waited > load.waited)
         load.waited = waited;
-    if (calm && ((!lost && !answered(status)) || waited > load.limit_ms))
+    if (calm && ((!lost && !answered(status)) || waited > load.timeout_ms))
         if (load.errors++ == 0)
             snprintf(load.error, sizeof load.error,
                      "%s of key %u at node%d: %d after %ld ms: %.200s",
@@ -494,7 +494,8 @@ static void worker_step(struct worker *w) {
         snprintf(target, sizeof target, "/load%u/%u", loads, op.key);
         op.begin = now_us();
         index = history_begin(load.history, &op);
-        client_ask(&w->client, methods[op.kind], target, condition, text, len);
+        client_request(&w->client, methods[op.kind], target, condition, text,
+                       len);
         worker_record(w, index, &op);
     }
     worker_judge(w, &op, begun, trouble);
@@ -510,7 +511,7 @@ static void *worker_main(void *arg) {
         worker_step(w);
         if (w->client.status <= 0 || random_next(&w->random) % 16 == 0)
             worker_turn(w);
-        pause_ms(1);
+        sleep_ms(1);
         pthread_mutex_lock(&load.lock);
         stop = load.stop;
         pthread_mutex_unlock(&load.lock);
@@ -525,14 +526,14 @@ static void load_begin(void) {
     load.history = history_new();
     load.keys = KEYS;
     loads++;
-    load.limit_ms = sanitized() ? 4500 : 3000;
+    load.timeout_ms = binary_is_sanitized() ? 4500 : 3000;
     for (int i = 0; i < NODES; i++)
         load.asked[i] = node_runs(&nodes[i]);
     for (unsigned i = 0; i < CLIENTS; i++) {
         struct worker *w = &load.workers[i];
 
         w->number = i;
-        w->random = random_next(&the_run.random);
+        w->random = random_next(&sandbox.random);
         w->client = client_make(0);
         check(pthread_create(&w->thread, NULL, worker_main, w) == 0,
               "no thread");
@@ -548,12 +549,12 @@ static void load_ask(int node, bool ask) {
 
 /* Waits until the clients have got so many more answers. */
 static void load_more(size_t answers) {
-    long until = now_ms() + LIMIT_MS;
+    long until = now_ms() + TIMEOUT_MS;
     size_t first = 0, now;
 
     do {
         check(now_ms() < until, "the clients get no answers");
-        pause_ms(5);
+        sleep_ms(5);
         pthread_mutex_lock(&load.lock);
         now = load.answers;
         pthread_mutex_unlock(&load.lock);
@@ -570,7 +571,7 @@ static void load_join(void) {
     pthread_mutex_unlock(&load.lock);
     for (int i = 0; i < CLIENTS; i++) {
         pthread_join(load.workers[i].thread, NULL);
-        client_end(&load.workers[i].client);
+        client_free(&load.workers[i].client);
     }
 }
 
@@ -601,7 +602,7 @@ static void load_read(int node) {
         snprintf(target, sizeof target, "/load%u/%u", loads, key);
         op.begin = now_us();
         index = history_begin(load.history, &op);
-        client_text(&c, "GET", target, NULL);
+        client_request_text(&c, "GET", target, NULL);
         history_end(load.history, index,
                     answered(c.status) ? HISTORY_OK : HISTORY_FAILED,
                     c.status == 200 ? value_read(&c) : 0, false, now_us());
@@ -609,7 +610,7 @@ static void load_read(int node) {
             snprintf(load.error, sizeof load.error, "at last, %s at node%d: %d",
                      target, node + 1, c.status);
     }
-    client_end(&c);
+    client_free(&c);
 }
 
 /* Ends the clients and checks all that they saw. */
@@ -620,8 +621,8 @@ static void load_end(void) {
     for (int i = 0; i < NODES; i++)
         if (load.asked[i])
             load_read(i);
-    part("%zu answers, %zu changes, %zu unknown; the longest took %ld ms",
-         load.answers, load.changes, load.unknown, load.waited);
+    print_step("%zu answers, %zu changes, %zu unknown; the longest took %ld ms",
+               load.answers, load.changes, load.unknown, load.waited);
     wrong = history_check(load.history);
     if (wrong != NULL)
         history_print_error(load.history);
@@ -645,11 +646,12 @@ static void trouble_begin(unsigned who, bool surprise) {
         char target[32];
 
         snprintf(target, sizeof target, "/_nodes/load%u/%u", loads, key);
-        check(client_text(&c, "GET", target, NULL) == 200, "%d", c.status);
+        check(client_request_text(&c, "GET", target, NULL) == 200, "%d",
+              c.status);
         for (int i = 0; i < NODES; i++)
             lost[key] |= (who >> i & 1) && number_after(c.body, "127.0.0.2") ==
                                                nodes[i].server->port;
-        client_end(&c);
+        client_free(&c);
     }
     pthread_mutex_lock(&load.lock);
     for (int i = 0; i < NODES; i++)
@@ -680,7 +682,7 @@ static int three_begin(void **state) {
 
     (void)state;
     for (int i = 0; i < FIRST && nodes[0].server == NULL; i++) {
-        beside[i] = port_pair() - 1;
+        beside[i] = port_reserve_pair() - 1;
         n += (size_t)snprintf(members + n, sizeof members - n,
                               "%snode%d=http://127.0.0.1:%d", i > 0 ? "," : "",
                               i + 1, beside[i] + 1);
@@ -692,7 +694,7 @@ static int three_begin(void **state) {
         if (nodes[i].server == NULL)
             node_new(i, flags);
         if (nodes[i].server->pid > 0)
-            server_hang(nodes[i].server, false);
+            server_resume(nodes[i].server);
         else
             node_start(&nodes[i]);
     }
@@ -704,13 +706,13 @@ static int three_begin(void **state) {
    has room for a copy. Its etcd's are left alone, for an etcd that lost them
    could not come back by itself. */
 static void node_files(const struct node *n, const char *script) {
-    struct output o;
+    struct command_result o;
 
-    run(&o,
-        "set -e; d=%s; s=$d.copy; mkdir -p $s; "
-        "files() { find $1 -mindepth 1 -maxdepth 1 ! -name etcd; }; %s",
-        n->server->dir, script);
-    check(o.code == 0, "%s", o.err);
+    run_command(&o,
+                "set -e; d=%s; s=$d.copy; mkdir -p $s; "
+                "files() { find $1 -mindepth 1 -maxdepth 1 ! -name etcd; }; %s",
+                n->server->dir, script);
+    check(o.exit_code == 0, "%s", o.err);
 }
 
 /* One thing that happens to a node, and maybe to the next one. */
@@ -724,7 +726,7 @@ static void fault(unsigned turn) {
     unsigned both = 1u << who | 1u << (who + 1) % FIRST;
     struct node *n = &nodes[who];
 
-    part("node%u %s", who + 1, what[kind]);
+    print_step("node%u %s", who + 1, what[kind]);
     if (kind == SET_BACK) {
         node_files(n, "cp -r $(files $d) $s");
         load_more(1000);
@@ -732,9 +734,10 @@ static void fault(unsigned turn) {
     trouble_begin(kind == CUT_OFF ? both : 1u << who, true);
     if (kind == HANGS || kind == CUT_OFF) {
         atomic_store(&cut, kind == CUT_OFF ? both : 0);
-        server_hang(n->server, kind == HANGS);
-        pause_ms(3000);
-        server_hang(n->server, false);
+        if (kind == HANGS)
+            server_pause(n->server);
+        sleep_ms(3000);
+        server_resume(n->server);
         atomic_store(&cut, 0);
     } else {
         node_end(n, SIGKILL);
@@ -787,17 +790,18 @@ static void test_two_down(void **state) {
     check(keys_ask(2, "PUT", ""), "not all can be written");
     for (int i = 0; i < 2; i++) {
         node_end(&nodes[i], SIGKILL);
-        wait_until(status_of(beside[i], "GET", "/health") < 0, LIMIT_MS,
+        wait_until(request_status(beside[i], "GET", "/health") < 0, TIMEOUT_MS,
                    "the etcd of node%d goes on", i + 1);
-        wait_until(i == 1 || keys_ask(2, "PUT", ""), LIMIT_MS, "two do not do");
+        wait_until(i == 1 || keys_ask(2, "PUT", ""), TIMEOUT_MS,
+                   "two do not do");
     }
     for (int i = 0; i < 3; i++)
         c[i] = client_make(nodes[2].server->port);
-    c[0].limit_ms = 500; /* its leases last for a second; then it waits */
-    wait_until(client_text(&c[0], "GET", "/spread/0", NULL) != 200, LIMIT_MS,
-               "one of three goes on reading");
-    pause_ms(1000); /* what waited may have been an epoch, and no lease */
-    c[0].limit_ms = LIMIT_MS;
+    c[0].timeout_ms = 500; /* its leases last for a second; then it waits */
+    wait_until(client_request_text(&c[0], "GET", "/spread/0", NULL) != 200,
+               TIMEOUT_MS, "one of three goes on reading");
+    sleep_ms(1000); /* what waited may have been an epoch, and no lease */
+    c[0].timeout_ms = TIMEOUT_MS;
     asked = now_ms();
     for (int i = 0; i < 3; i++) {
         char text[64];
@@ -807,13 +811,14 @@ static void test_two_down(void **state) {
               "%s: not sent", asks[i]);
     }
     for (int i = 0; i < 3; i++) {
-        check(client_read(&c[i], false) == 503 && now_ms() < asked + 9000,
+        check(client_read_response(&c[i], false) == 503 &&
+                  now_ms() < asked + 9000,
               "%s: %d after %ld ms", asks[i], c[i].status, now_ms() - asked);
-        client_end(&c[i]);
+        client_free(&c[i]);
     }
     check(keys_ask(2, "GET", "?stale"), "?stale lacks some");
     node_start(&nodes[0]);
-    wait_until(keys_ask(2, "GET", ""), LIMIT_MS, "not all are back");
+    wait_until(keys_ask(2, "GET", ""), TIMEOUT_MS, "not all are back");
     check(keys_ask(0, "PUT", ""), "not all can be written");
 }
 
@@ -831,7 +836,7 @@ static void check_ring(void) {
                 (struct ring_member){nodes[i].server->name, "127.0.0.2"};
         }
     copies = ring_assign(ring, count, PARTITIONS, REPLICAS, replicas);
-    check(client_text(&c, "GET", "/_cluster_status", NULL) == 200, "%d",
+    check(client_request_text(&c, "GET", "/_cluster_status", NULL) == 200, "%d",
           c.status);
     for (unsigned i = 0; i < count; i++) {
         int has = 0, leads = 0;
@@ -847,13 +852,13 @@ static void check_ring(void) {
               "%s should have %d partitions and lead %d: %s", ring[i].name, has,
               leads, c.body);
     }
-    client_end(&c);
+    client_free(&c);
 }
 
 /* Waits until a node that was told to leave has ended as it should, and the
    others have what it had. */
 static void node_leaves(struct node *n) {
-    int code = process_wait(n->server->pid, 2 * LIMIT_MS);
+    int code = process_wait(n->server->pid, 2 * TIMEOUT_MS);
 
     check(code == 2, "exit code %d", code);
     n->server->pid = 0;
@@ -875,25 +880,25 @@ static void test_join_and_leave(void **state) {
     load_begin();
     for (int i = FIRST; i < NODES; i++) {
         node_start(node_new(i, flags));
-        server_ready(nodes[i].server);
+        server_wait_ready(nodes[i].server);
         load_ask(i, true);
     }
     cluster_mend();
     check_ring();
     load_more(1000);
     trouble_begin(1, false);
-    check(status_of(nodes[1].server->port, "DELETE", "/_nodes/delete/nobody") ==
-              404,
+    check(request_status(nodes[1].server->port, "DELETE",
+                         "/_nodes/delete/nobody") == 404,
           "nobody was there");
-    check(status_of(nodes[1].server->port, "DELETE", "/_nodes/delete/node1") ==
-              202,
+    check(request_status(nodes[1].server->port, "DELETE",
+                         "/_nodes/delete/node1") == 202,
           "node1 may not leave");
     node_leaves(&nodes[0]);
     load_end();
     for (int i = 1; i < NODES; i++)
         ports[i - 1] = nodes[i].server->port;
-    lines =
-        list_walk(ports, NODES - 1, "&prefix=spread/&limit=7", NULL, &pages);
+    lines = list_all_keys(ports, NODES - 1, "&prefix=spread/&limit=7", NULL,
+                          &pages);
     check(text_count(lines, "\n") == SPREAD, "not %d lines: %s", SPREAD, lines);
     free(lines);
 }
@@ -904,15 +909,15 @@ static char secret_flag[MAX_PATH + 32];
 
 /* Checks that a node with these flags refuses to start, and says why. */
 static void check_no_start(const char *word, const char *fmt, ...) {
-    struct output o;
+    struct command_result o;
     char flags[1024];
     va_list ap;
 
     va_start(ap, fmt);
     vsnprintf(flags, sizeof flags, fmt, ap);
     va_end(ap);
-    run(&o, "%s -port 0 -peerPort 0 %s", the_run.exe, flags);
-    check_refused(&o, 1, word);
+    run_command(&o, "%s -port 0 -peerPort 0 %s", sandbox.binary, flags);
+    check_command_error(&o, 1, word);
 }
 
 /* A node that was alone founds a cluster with its data, others join, and all of
@@ -925,25 +930,25 @@ static int founded_begin(void **state) {
     if (nodes[0].server != NULL)
         return 0;
     snprintf(secret_flag, sizeof secret_flag, "-secretFile %s/secret",
-             the_run.dir);
+             sandbox.dir);
     check(file_write(secret, "open-sesame\n", 12) && chmod(secret, 0600) == 0,
           "cannot write %s", secret);
     node_start(node_new(0, secret_flag));
-    server_ready(nodes[0].server);
+    server_wait_ready(nodes[0].server);
     check(keys_ask(0, "PUT", ""), "a node alone does not take all");
     node_end(&nodes[0], SIGTERM);
     etcd_start();
-    server_args(nodes[0].server, "-etcd %s", etcd_url);
+    server_add_args(nodes[0].server, "-etcd %s", etcd_url);
     snprintf(flags, sizeof flags, "%s -etcd http://nowhere.invalid:9,%s",
              secret_flag, etcd_url);
     node_start(&nodes[0]);
-    server_ready(nodes[0].server);
+    server_wait_ready(nodes[0].server);
     for (int i = 1; i < FIRST; i++) { /* they were alone, and have nothing */
         struct node *n = node_new(i, flags);
 
-        run(&(struct output){0},
-            "timeout 1 %s -port 0 -peerPort 0 -dataPath %s", the_run.exe,
-            n->server->dir);
+        run_command(&(struct command_result){0},
+                    "timeout 1 %s -port 0 -peerPort 0 -dataPath %s",
+                    sandbox.binary, n->server->dir);
         node_start(n);
     }
     cluster_mend();
@@ -958,15 +963,15 @@ static void test_refusals(void **state) {
 
     (void)state;
     check_no_start("node2", "-name node2 -dataPath %s/other -etcd %s %s",
-                   the_run.dir, etcd_url, secret_flag);
+                   sandbox.dir, etcd_url, secret_flag);
     node_end(&nodes[2], SIGTERM);
     check_no_start(nodes[2].server->dir, "-name node3 -dataPath %s",
                    nodes[2].server->dir);
     node_start(&nodes[2]);
-    server_args(alone, "-name alone -port 0 -peerPort 0");
+    server_add_args(alone, "-name alone -port 0 -peerPort 0");
     server_start(alone);
-    server_ready(alone);
-    check(status_of(alone->port, "PUT", "/own") == 201, "cannot write");
+    server_wait_ready(alone);
+    check(request_status(alone->port, "PUT", "/own") == 201, "cannot write");
     server_stop(alone);
     check_no_start(alone->dir, "-name alone -dataPath %s -etcd %s %s",
                    alone->dir, etcd_url, secret_flag);
@@ -980,33 +985,34 @@ static void test_copies(void **state) {
     struct server *copy = server_new("copy");
     struct server *both[] = {nodes[2].server, copy};
     int gone = 0, code;
-    struct output o;
+    struct command_result o;
     long until;
     char *log;
 
     (void)state;
     load_begin();
     load_more(300);
-    run(&o, "cp -r %s %s; rm %s/lock", both[0]->dir, copy->dir, copy->dir);
+    run_command(&o, "cp -r %s %s; rm %s/lock", both[0]->dir, copy->dir,
+                copy->dir);
     check_no_start("node", "-name node2 -dataPath %s -etcd %s %s", copy->dir,
                    etcd_url, secret_flag);
     load_more(300);
 
-    copy->port = port_pair();
-    server_args(copy, "-name node3 -port %d -peerPort %d -etcd %s %s",
-                copy->port, copy->port - 1, etcd_url, secret_flag);
+    copy->port = port_reserve_pair();
+    server_add_args(copy, "-name node3 -port %d -peerPort %d -etcd %s %s",
+                    copy->port, copy->port - 1, etcd_url, secret_flag);
     nodes[FIRST] = (struct node){.server = copy, .listener = -1};
     trouble_begin(1u << 2 | 1u << FIRST, true);
     load_ask(FIRST, true);
     server_start(copy);
-    until = now_ms() + LIMIT_MS;
+    until = now_ms() + TIMEOUT_MS;
     while ((code = process_wait(both[gone]->pid, 10)) < 0) {
         check(now_ms() < until, "both go on");
         gone = !gone;
     }
     both[gone]->pid = 0;
     log = server_log(both[gone]);
-    part("%s ends: %s", gone ? "the copy" : "the first", log);
+    print_step("%s ends: %s", gone ? "the copy" : "the first", log);
     check(code == 1 && text_count(log, "estoraje: ") == 1, "%d: %s", code, log);
     free(log);
     load_more(1000);
@@ -1026,42 +1032,43 @@ static void test_etcd_away(void **state) {
     char text[80];
 
     (void)state;
-    wait_until(client_text(&c, "GET", "/_ready", NULL) == 200 &&
+    wait_until(client_request_text(&c, "GET", "/_ready", NULL) == 200 &&
                    strstr(c.body, "etcd nowhere.invalid:9 ") != NULL,
-               LIMIT_MS, "an etcd that is not there is not named: %s", c.body);
+               TIMEOUT_MS, "an etcd that is not there is not named: %s",
+               c.body);
     load_begin();
     load_more(300);
     server_kill(etcd);
     load_more(1000);
-    wait_until(client_text(&c, "GET", "/_ready", NULL) == 200 &&
+    wait_until(client_request_text(&c, "GET", "/_ready", NULL) == 200 &&
                    strstr(c.body, "degraded: ") != NULL,
-               LIMIT_MS, "/_ready: %d %s", c.status, c.body);
+               TIMEOUT_MS, "/_ready: %d %s", c.status, c.body);
     load_end();
     node_end(&nodes[2], SIGKILL);
-    wait_until(client_text(&c, "GET", "/spread/1", NULL) == 503, LIMIT_MS, "%d",
-               c.status);
+    wait_until(client_request_text(&c, "GET", "/spread/1", NULL) == 503,
+               TIMEOUT_MS, "%d", c.status);
     for (int i = 0; i < 40; i++) {
         writes[i] = client_make(c.port);
         sprintf(text, "DELETE /spread/%d HTTP/1.1\r\nHost: h\r\n\r\n", i);
         check(client_connect(&writes[i]) &&
                   client_send(&writes[i], text, strlen(text)),
               "not sent");
-        pause_ms(1);
+        sleep_ms(1);
     }
     for (int i = 0; i < 40; i++) {
-        check(client_read(&writes[i], false) == 503, "%d, and nothing was done",
-              writes[i].status);
-        client_end(&writes[i]);
+        check(client_read_response(&writes[i], false) == 503,
+              "%d, and nothing was done", writes[i].status);
+        client_free(&writes[i]);
     }
     node_start(&nodes[2]);
-    wait_until(status_of(nodes[2].server->port, "GET", "/_health") == 200,
-               LIMIT_MS, "a node without etcd does not serve /_health");
-    check(status_of(nodes[2].server->port, "GET", "/spread/1") == 503,
+    wait_until(request_status(nodes[2].server->port, "GET", "/_health") == 200,
+               TIMEOUT_MS, "a node without etcd does not serve /_health");
+    check(request_status(nodes[2].server->port, "GET", "/spread/1") == 503,
           "a node without a view answers");
     etcd_start();
-    wait_until(client_text(&c, "GET", "/spread/1", NULL) == 200, LIMIT_MS, "%d",
-               c.status);
-    client_end(&c);
+    wait_until(client_request_text(&c, "GET", "/spread/1", NULL) == 200,
+               TIMEOUT_MS, "%d", c.status);
+    client_free(&c);
     cluster_mend();
 }
 
@@ -1072,8 +1079,8 @@ static int node_remove(int by, int i, const char *query, const char *headers) {
     int status;
 
     snprintf(target, sizeof target, "/_nodes/delete/node%d%s", i + 1, query);
-    status = client_ask(&c, "DELETE", target, headers, NULL, 0);
-    client_end(&c);
+    status = client_request(&c, "DELETE", target, headers, NULL, 0);
+    client_free(&c);
     return status;
 }
 
@@ -1087,7 +1094,8 @@ static void test_removal(void **state) {
     int first, lost;
 
     (void)state;
-    check(client_text(&c, "GET", "/_cluster_status", NULL) == 200, "no status");
+    check(client_request_text(&c, "GET", "/_cluster_status", NULL) == 200,
+          "no status");
     first = strstr(c.body, "node2") < strstr(c.body, "node3") ? 1 : 2;
     lost = 3 - first;
     check(node_remove(0, first, "", NULL) == 403, "removed without the secret");
@@ -1096,17 +1104,18 @@ static void test_removal(void **state) {
     check(node_remove(0, first, "", secret) == 202, "not removed");
     node_leaves(&nodes[first]);
     node_end(&nodes[lost], SIGKILL);
-    wait_until(client_text(&c, "GET", "/spread/1", NULL) == 503 &&
+    wait_until(client_request_text(&c, "GET", "/spread/1", NULL) == 503 &&
                    strstr(c.body, nodes[lost].server->name) != NULL,
-               LIMIT_MS, "it does not say who is missing: %d %s", c.status,
+               TIMEOUT_MS, "it does not say who is missing: %d %s", c.status,
                c.body);
-    wait_until(node_remove(0, lost, "", secret) == 409, LIMIT_MS,
+    wait_until(node_remove(0, lost, "", secret) == 409, TIMEOUT_MS,
                "the last other replica can be removed");
     node_files(&nodes[lost], "files $d | xargs rm -r");
     node_start(&nodes[lost]);
-    wait_until(client_text(&c, "GET", "/_cluster_status", NULL) == 200 &&
+    wait_until(client_request_text(&c, "GET", "/_cluster_status", NULL) ==
+                       200 &&
                    text_count(c.body, lost == 1 ? "node2" : "node3") == 2,
-               LIMIT_MS, "the new node does not come: %s", c.body);
+               TIMEOUT_MS, "the new node does not come: %s", c.body);
     check(node_remove(0, lost, "?force", secret) == 202,
           "not removed by force");
     cluster_mend();
@@ -1115,11 +1124,12 @@ static void test_removal(void **state) {
               node_remove(0, lost, "", secret) == 202,
           "one may not leave");
     etcd_start();
-    wait_until(client_text(&c, "GET", "/_cluster_status", NULL) == 200 &&
+    wait_until(client_request_text(&c, "GET", "/_cluster_status", NULL) ==
+                       200 &&
                    text_count(c.body, "Leaving") == 2,
-               LIMIT_MS, "not all are to leave: %s", c.body);
-    client_end(&c);
-    pause_ms(1000); /* partitions move after half a second without a change */
+               TIMEOUT_MS, "not all are to leave: %s", c.body);
+    client_free(&c);
+    sleep_ms(1000); /* partitions move after half a second without a change */
     check(keys_ask(0, "GET", "") && keys_ask(0, "PUT", ""), "not all is there");
 }
 
@@ -1145,8 +1155,8 @@ int main(void) {
     };
     int failed;
 
-    files_in_memory(1);
-    run_begin(600);
+    sandbox_prefer_memory(1);
+    harness_init(600);
     failed = cmocka_run_group_tests(three, NULL, nodes_end);
     return failed + cmocka_run_group_tests(founded, NULL, nodes_end);
 }

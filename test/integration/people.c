@@ -5,7 +5,7 @@
    slow: a node does its work all the same, or says at the start what to do. */
 
 #define _XOPEN_SOURCE 700 /* terminals */
-#include "harness.h"
+#include "../lib/harness.h"
 
 /* For LD_PRELOAD, a system with peculiar habits: the time of day jumps over
    centuries from one look to the next, and all other clocks run FAST times as
@@ -40,34 +40,35 @@ static const char system_source[] =
 /* A node on ports of its own, whose command line begins with words for the
    shell; not started yet. */
 static struct server *node_new(const char *before, const char *name) {
-    struct server *s = server_plain(name, before);
+    struct server *s = server_new_command(name, before);
 
-    s->port = port_pair();
-    server_args(s, "%s -name %s -dataPath %s -port %d -peerPort %d",
-                the_run.exe, name, s->dir, s->port, s->port - 1);
+    s->port = port_reserve_pair();
+    server_add_args(s, "%s -name %s -dataPath %s -port %d -peerPort %d",
+                    sandbox.binary, name, s->dir, s->port, s->port - 1);
     return s;
 }
 
 /* Starts a node, whose log may be anywhere, and waits until it serves. */
 static void node_serve(struct server *s) {
     server_start(s);
-    wait_until(status_of(s->port, "GET", "/_ready") == 200, 2 * LIMIT_MS,
+    wait_until(request_status(s->port, "GET", "/_ready") == 200, 2 * TIMEOUT_MS,
                "%s does not serve", s->name);
 }
 
 /* Makes the system above: the words that give it to a node. */
 static const char *system_make(int fast) {
     static char words[2 * MAX_PATH];
-    struct output o;
+    struct command_result o;
 
-    snprintf(words, sizeof words, "%s/system.c", the_run.dir);
+    snprintf(words, sizeof words, "%s/system.c", sandbox.dir);
     check(file_write(words, system_source, sizeof system_source - 1), "write");
-    run(&o, "${CC:-cc} -shared -fPIC -o %s/system.so %s", the_run.dir, words);
-    check(o.code == 0, "%s", o.err);
+    run_command(&o, "${CC:-cc} -shared -fPIC -o %s/system.so %s", sandbox.dir,
+                words);
+    check(o.exit_code == 0, "%s", o.err);
     snprintf(words, sizeof words,
              "env FAST=%d ASAN_OPTIONS=verify_asan_link_order=0 "
              "LD_PRELOAD=%s/system.so",
-             fast, the_run.dir);
+             fast, sandbox.dir);
     return words;
 }
 
@@ -79,7 +80,7 @@ static void test_log(void **state) {
     const char *logs[3] = {pipe_name, NULL, "&- <&- >&-"};
 
     (void)state;
-    snprintf(pipe_name, sizeof pipe_name, "%s/pipe", the_run.dir);
+    snprintf(pipe_name, sizeof pipe_name, "%s/pipe", sandbox.dir);
     check(mkfifo(pipe_name, 0600) == 0 && grantpt(terminal) == 0 &&
               unlockpt(terminal) == 0,
           "no pipe or terminal");
@@ -90,16 +91,16 @@ static void test_log(void **state) {
         struct server *s = node_new("", "unread");
         struct client c = client_make(s->port);
 
-        server_args(s, "-partitions 4 -debug 2>%s", logs[i]);
+        server_add_args(s, "-partitions 4 -debug 2>%s", logs[i]);
         node_serve(s);
         for (int k = 0; k < 300; k++)
-            check(client_text(&c, "PUT", key, "1") / 100 == 2, "%s: %d",
+            check(client_request_text(&c, "PUT", key, "1") / 100 == 2, "%s: %d",
                   logs[i], c.status);
         server_stop(s);
-        client_drop(&c);
+        client_disconnect(&c);
         node_serve(s);
-        check(client_text(&c, "GET", key, NULL) == 200, "%d", c.status);
-        client_end(&c);
+        check(client_request_text(&c, "GET", key, NULL) == 200, "%d", c.status);
+        client_free(&c);
         server_stop(s);
     }
     close(terminal);
@@ -113,7 +114,7 @@ static int write_many(struct client *c) {
 
     do {
         snprintf(key, sizeof key, "/%d", i);
-        client_text(c, "PUT", key, "1");
+        client_request_text(c, "PUT", key, "1");
     } while (c->status / 100 == 2 && ++i < 100);
     return c->status;
 }
@@ -124,15 +125,15 @@ static int write_many(struct client *c) {
 static void test_disk(void **state) {
     enum { SIZE = 20000, KEYS = 200, WRITES = 5000 };
     static char value[SIZE + 1];
-    struct server *disk = server_plain("disk", "unshare -m sh -c");
+    struct server *disk = server_new_command("disk", "unshare -m sh -c");
     struct server *s = node_new("", "root");
     struct client c = client_make(s->port);
     char root[MAX_PATH];
-    struct output o;
+    struct command_result o;
     int refused = 0;
 
     (void)state;
-    server_args(
+    server_add_args(
         disk,
         "'exec 2>/dev/null; mkdir %s && cd %s && truncate -s 64M ../disk && "
         "PATH=$PATH:/sbin mkfs.ext4 -qFm 50 -N 64 ../disk && "
@@ -141,38 +142,41 @@ static void test_disk(void **state) {
         "exec tail -f /dev/null %s'",
         disk->dir, disk->dir, disk->dir, disk->dir, disk->dir);
     server_start(disk);
-    wait_until(file_size(disk->log) > 0, LIMIT_MS, "no word of the disk");
-    run(&o, "grep mounted %s", disk->log);
-    if (o.code != 0)
+    wait_until(file_size(disk->log_path) > 0, TIMEOUT_MS,
+               "no word of the disk");
+    run_command(&o, "grep mounted %s", disk->log_path);
+    if (o.exit_code != 0)
         skip_because("mounting an ext4 image needs root and a loop device");
     snprintf(root, sizeof root, "/proc/%d/root%.400s", (int)disk->pid,
              disk->dir);
-    server_args(s, "-partitions 16 -dataPath %s/d", root);
+    server_add_args(s, "-partitions 16 -dataPath %s/d", root);
     node_serve(s);
-    check(client_text(&c, "PUT", "/k", "1") == 201, "%d %s", c.status, c.body);
-    run(&o, "cd %s && i=0; while : >$i; do i=$((i + 1)); done", root);
+    check(client_request_text(&c, "PUT", "/k", "1") == 201, "%d %s", c.status,
+          c.body);
+    run_command(&o, "cd %s && i=0; while : >$i; do i=$((i + 1)); done", root);
     check(write_many(&c) == 507, "%d", c.status);
-    check(client_text(&c, "DELETE", "/none", NULL) == 404, "%d", c.status);
-    check(client_text(&c, "DELETE", "/k", NULL) == 204, "%d", c.status);
-    run(&o, "cd %s && rm -f [0-9]*", root);
+    check(client_request_text(&c, "DELETE", "/none", NULL) == 404, "%d",
+          c.status);
+    check(client_request_text(&c, "DELETE", "/k", NULL) == 204, "%d", c.status);
+    run_command(&o, "cd %s && rm -f [0-9]*", root);
     wait_until(write_many(&c) < 300, 5000, "%d %s", c.status, c.body);
     memset(value, 'v', SIZE);
     for (int i = 0; i < WRITES; i++) {
         snprintf(root, sizeof root, "/large/%d", i * 7 % KEYS);
-        while (client_text(&c, "PUT", root, value) / 100 != 2) {
-            pause_ms(10); /* old values are not gone yet */
+        while (client_request_text(&c, "PUT", root, value) / 100 != 2) {
+            sleep_ms(10); /* old values are not gone yet */
             refused++;
         }
     }
     check(refused < WRITES / 50, "%d times", refused);
-    client_end(&c);
+    client_free(&c);
     server_stop(s);
 }
 
 /* A disk with a quota says that it has room when it has none: deletions are
    taken all the same, also after a restart, and make room. */
 static void test_quota(void **state) {
-    struct server *disk = server_plain("disk", "unshare -rm sh -c");
+    struct server *disk = server_new_command("disk", "unshare -rm sh -c");
     struct server *s = node_new(system_make(1), "quota");
     struct client c = client_make(s->port);
     static char value[100001];
@@ -181,21 +185,22 @@ static void test_quota(void **state) {
 
     (void)state;
     require_private_mounts();
-    server_args(
+    server_add_args(
         disk,
         "'exec 2>/dev/null; mkdir %s && cd %s && "
         "mount -t tmpfs -o size=60m none %s && echo mounted || echo no; "
         "exec tail -f /dev/null %s'",
         disk->dir, disk->dir, disk->dir, disk->dir);
     server_start(disk);
-    wait_until(file_size(disk->log) > 0, LIMIT_MS, "no word of the disk");
-    server_args(s, "-dataPath /proc/%d/root%.400s/d -partitions 2",
-                (int)disk->pid, disk->dir);
+    wait_until(file_size(disk->log_path) > 0, TIMEOUT_MS,
+               "no word of the disk");
+    server_add_args(s, "-dataPath /proc/%d/root%.400s/d -partitions 2",
+                    (int)disk->pid, disk->dir);
     node_serve(s);
     memset(value, 'v', 100000);
     do
         snprintf(text, sizeof text, "/%d", ++count);
-    while (client_text(&c, "PUT", text, value) == 201);
+    while (client_request_text(&c, "PUT", text, value) == 201);
     check(c.status == 507 && strstr(c.body, "quota") != NULL, "%d %s", c.status,
           c.body);
     snprintf(text, sizeof text, "cat /dev/zero 2>&- >/proc/%d/root%.400s/rest",
@@ -203,17 +208,17 @@ static void test_quota(void **state) {
     check(system(text) != 0, "there is room left for deletions");
     for (int i = 1; i < count; i++) {
         snprintf(text, sizeof text, "/%d", i);
-        check(client_text(&c, "DELETE", text, NULL) == 204, "%d: %d %s", i,
-              c.status, c.body);
+        check(client_request_text(&c, "DELETE", text, NULL) == 204, "%d: %d %s",
+              i, c.status, c.body);
         if (i == count / 2) {
             server_kill(s);
-            client_drop(&c);
+            client_disconnect(&c);
             node_serve(s);
         }
     }
-    wait_until(client_text(&c, "PUT", "/k", value) == 201, LIMIT_MS, "%d %s",
-               c.status, c.body);
-    client_end(&c);
+    wait_until(client_request_text(&c, "PUT", "/k", value) == 201, TIMEOUT_MS,
+               "%d %s", c.status, c.body);
+    client_free(&c);
     server_stop(s);
 }
 
@@ -222,7 +227,7 @@ static void test_quota(void **state) {
    again. */
 static void test_slow_disk(void **state) {
     struct server *s[3];
-    int beside = port_pair();
+    int beside = port_reserve_pair();
     struct client c;
     char file[MAX_PATH + 8], key[16];
     int waits = 0;
@@ -233,37 +238,39 @@ static void test_slow_disk(void **state) {
         s[i] = node_new(i == 2 ? system_make(1) : "", i == 0   ? "a"
                                                       : i == 1 ? "b"
                                                                : "c");
-        server_args(s[i],
-                    "-partitions 4 -sync always "
-                    "-initialCluster a=http://127.0.0.1:%d %s",
-                    beside, i == 0 ? "" : "-add");
+        server_add_args(s[i],
+                        "-partitions 4 -sync always "
+                        "-initialCluster a=http://127.0.0.1:%d %s",
+                        beside, i == 0 ? "" : "-add");
         node_serve(s[i]);
     }
     c = client_make(s[0]->port);
-    wait_until(client_text(&c, "GET", "/_cluster_status", NULL) == 200 &&
+    wait_until(client_request_text(&c, "GET", "/_cluster_status", NULL) ==
+                       200 &&
                    strstr(c.body, "\"moving\":0") != NULL,
-               LIMIT_MS, "%s", c.body);
+               TIMEOUT_MS, "%s", c.body);
     snprintf(file, sizeof file, "%s/bad", s[2]->dir);
     check(file_write(file, "", 0), "no file");
     for (int i = 0; i < 16; i++) { /* it leads some of these */
         sprintf(key, "/%d", i);
-        wait_until(client_text(&c, "PUT", key, "1") / 100 == 2, LIMIT_MS,
-                   "%s: %s", key, c.body);
+        wait_until(client_request_text(&c, "PUT", key, "1") / 100 == 2,
+                   TIMEOUT_MS, "%s: %s", key, c.body);
     }
     unlink(file);
-    wait_until(client_text(&c, "GET", "/_cluster_status", NULL) == 200 &&
+    wait_until(client_request_text(&c, "GET", "/_cluster_status", NULL) ==
+                       200 &&
                    strstr(c.body, "\"moving\":0") != NULL,
-               LIMIT_MS, "%s", c.body);
+               TIMEOUT_MS, "%s", c.body);
     snprintf(file, sizeof file, "%s/slow", s[2]->dir);
     check(file_write(file, "", 0), "no file");
     for (int i = 0; i < 6; i++) {
         began = now_ms();
-        client_text(&c, "PUT", "/k", "1");
+        client_request_text(&c, "PUT", "/k", "1");
         waits += now_ms() - began > 1000;
-        pause_ms(4000);
+        sleep_ms(4000);
     }
     check(waits < 3, "%d of 6 writes waited for it", waits);
-    client_end(&c);
+    client_free(&c);
     for (int i = 2; i >= 0; i--)
         server_stop(s[i]);
 }
@@ -275,13 +282,13 @@ static void test_address(void **state) {
         "-etcd http://10.9.8.7:2379 -listen 0.0.0.0",
         "-name a -initialCluster a=http://10.9.8.7:2380,b=http://10.9.8.6:2380",
     };
-    struct output o;
+    struct command_result o;
 
     (void)state;
     for (size_t i = 0; i < sizeof flags / sizeof *flags; i++) {
-        run(&o, "%s -dataPath %s/unused %s", the_run.exe, the_run.dir,
-            flags[i]);
-        check_refused(&o, 2, "-host");
+        run_command(&o, "%s -dataPath %s/unused %s", sandbox.binary,
+                    sandbox.dir, flags[i]);
+        check_command_error(&o, 2, "-host");
     }
 }
 
@@ -289,40 +296,41 @@ static void test_address(void **state) {
    reach. */
 static void test_loopback_hostname(void **state) {
     static const char hosts[] = "127.0.1.1 n1\n10.9.8.7 n2\n";
-    struct output o;
+    struct command_result o;
     char text[MAX_PATH + 8];
 
     (void)state;
     require_private_mounts();
-    snprintf(text, sizeof text, "%s/hosts", the_run.dir);
+    snprintf(text, sizeof text, "%s/hosts", sandbox.dir);
     check(file_write(text, hosts, sizeof hosts - 1), "write");
-    run(&o,
-        "unshare -rm sh -c 'mount --bind %s /etc/hosts && "
-        "exec %s -dataPath %s/unused -name a -host n1 "
-        "-initialCluster a=http://n1:2380,b=http://n2:2380'",
-        text, the_run.exe, the_run.dir);
-    check_refused(&o, 2, "-host n1");
+    run_command(&o,
+                "unshare -rm sh -c 'mount --bind %s /etc/hosts && "
+                "exec %s -dataPath %s/unused -name a -host n1 "
+                "-initialCluster a=http://n1:2380,b=http://n2:2380'",
+                text, sandbox.binary, sandbox.dir);
+    check_command_error(&o, 2, "-host n1");
 }
 
 /* A query is a form, as curl -G sends it; and localhost is ::1 for some. With
    nohup a node outlives its terminal. */
 static void test_curl(void **state) {
     struct server *s = node_new("nohup", "curl");
-    struct output o;
+    struct command_result o;
 
     (void)state;
     node_serve(s);
     kill(s->pid, SIGHUP);
-    run(&o,
+    run_command(
+        &o,
         "at=127.0.0.1:%d; curl -sSd 1 $at/my%%20photos/1 && "
         "curl -sSG \"$at/?list\" --data-urlencode 'prefix=my photos/' && "
         "curl -sS \"$at/?list&prefix=my+photos/\"",
         s->port);
-    check(o.code == 0 && text_count(o.out, "my%20photos/1\n") == 2, "%s%s",
+    check(o.exit_code == 0 && text_count(o.out, "my%20photos/1\n") == 2, "%s%s",
           o.out, o.err);
     require_ipv6();
-    run(&o, "curl -sSg http://[::1]:%d/", s->port);
-    check(o.code == 0, "%s", o.err);
+    run_command(&o, "curl -sSg http://[::1]:%d/", s->port);
+    check(o.exit_code == 0, "%s", o.err);
     server_stop(s);
 }
 
@@ -330,7 +338,7 @@ static void test_curl(void **state) {
    proxies and an etcd of its own; one comes back at another address. */
 static void test_cluster(void **state) {
     struct server *s[3];
-    int beside = port_pair();
+    int beside = port_reserve_pair();
     char words[3 * MAX_PATH], port[16];
     struct client c;
 
@@ -341,24 +349,26 @@ static void test_cluster(void **state) {
              system_make(1));
     for (int i = 0; i < 3; i++) {
         s[i] = node_new(words, i == 0 ? "a" : i == 1 ? "b" : "c");
-        server_args(s[i],
-                    "-partitions 8 -initialCluster a=http://127.0.0.1:%d %s",
-                    beside, i == 0 ? "" : "-add");
+        server_add_args(
+            s[i], "-partitions 8 -initialCluster a=http://127.0.0.1:%d %s",
+            beside, i == 0 ? "" : "-add");
         node_serve(s[i]);
     }
     c = client_make(s[0]->port);
-    check(client_text(&c, "PUT", "/k", "1") == 201, "%d %s", c.status, c.body);
+    check(client_request_text(&c, "PUT", "/k", "1") == 201, "%d %s", c.status,
+          c.body);
     server_stop(s[2]);
-    s[2]->port = port_pair();
-    server_args(s[2], "-host 127.0.0.2 -port %d -peerPort %d", s[2]->port,
-                s[2]->port - 1);
+    s[2]->port = port_reserve_pair();
+    server_add_args(s[2], "-host 127.0.0.2 -port %d -peerPort %d", s[2]->port,
+                    s[2]->port - 1);
     server_start(s[2]);
     snprintf(port, sizeof port, "127.0.0.2:%d", s[2]->port);
-    wait_until(client_text(&c, "GET", "/_nodes/k", NULL) == 200 &&
+    wait_until(client_request_text(&c, "GET", "/_nodes/k", NULL) == 200 &&
                    strstr(c.body, port) != NULL,
-               LIMIT_MS, "it is not at %s: %s", port, c.body);
-    check(client_text(&c, "PUT", "/k", "2") == 204, "%d %s", c.status, c.body);
-    client_end(&c);
+               TIMEOUT_MS, "it is not at %s: %s", port, c.body);
+    check(client_request_text(&c, "PUT", "/k", "2") == 204, "%d %s", c.status,
+          c.body);
+    client_free(&c);
     for (int i = 2; i >= 0; i--)
         server_stop(s[i]);
 }
@@ -374,7 +384,8 @@ static void test_slow(void **state) {
 
     (void)state;
     node_serve(s);
-    check(client_ask(&c, "PUT", "/k", NULL, value, SIZE) == 201, "no write");
+    check(client_request(&c, "PUT", "/k", NULL, value, SIZE) == 201,
+          "no write");
     check(client_connect(&still) && client_connect(&c), "cannot connect");
     client_send(&still, "PUT /a HTTP/1.0\r\nContent-Length: 9\r\n\r\nhalf", 42);
     setsockopt(c.fd, SOL_SOCKET, SO_RCVBUF, &(int){65536}, sizeof(int));
@@ -382,12 +393,12 @@ static void test_slow(void **state) {
     for (began = now_ms(); n > 0; got += n) {
         n = recv(c.fd, piece, sizeof piece, 0);
         while (got * 1000 / RATE > now_ms() - began)
-            pause_ms(2);
+            sleep_ms(2);
     }
     check(got > SIZE, "%ld bytes after %ld ms", got, now_ms() - began);
-    check(client_read(&still, false) % 408 == 0, "%d", still.status);
-    client_end(&c);
-    client_end(&still);
+    check(client_read_response(&still, false) % 408 == 0, "%d", still.status);
+    client_free(&c);
+    client_free(&still);
     free(value);
     server_stop(s);
 }
@@ -400,24 +411,25 @@ static void test_crowd(void **state) {
     struct client crowd[200];
 
     (void)state;
-    server_args(s, "-partitions 4");
+    server_add_args(s, "-partitions 4");
     node_serve(s);
     for (int i = 0; i < 200; i++) {
         crowd[i] = client_make(s->port);
-        crowd[i].limit_ms = i < 199 ? LIMIT_MS : 20;
+        crowd[i].timeout_ms = i < 199 ? TIMEOUT_MS : 20;
         check(client_connect(&crowd[i]), "%d cannot connect", i);
     }
-    check(client_text(&crowd[0], "GET", "/_health", NULL) == 200 &&
-              client_text(&crowd[199], "GET", "/_health", NULL) == -1,
+    check(client_request_text(&crowd[0], "GET", "/_health", NULL) == 200 &&
+              client_request_text(&crowd[199], "GET", "/_health", NULL) == -1,
           "%d and %d", crowd[0].status, crowd[199].status);
     for (int i = 0; i < 200; i++)
-        client_end(&crowd[i]);
-    check(status_of(s->port, "GET", "/_health") == 200, "nobody is served");
+        client_free(&crowd[i]);
+    check(request_status(s->port, "GET", "/_health") == 200,
+          "nobody is served");
     server_stop(s);
 }
 
 int main(void) {
-#define OWN(test) cmocka_unit_test_teardown(test, servers_end)
+#define OWN(test) cmocka_unit_test_teardown(test, servers_teardown)
     const struct CMUnitTest tests[] = {
         OWN(test_log),       OWN(test_disk),
         OWN(test_address),   OWN(test_curl),
@@ -426,6 +438,6 @@ int main(void) {
         OWN(test_slow_disk), OWN(test_loopback_hostname),
     };
 
-    run_begin(300);
+    harness_init(300);
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -6,7 +6,7 @@
    the table every time.  Then what no table can say: flags and exit codes,
    limits, lists, what the node tells about itself, stopping. */
 
-#include "harness.h"
+#include "../lib/harness.h"
 
 enum {
     ROW_MAX = 20000,  /* bytes of a row, all written out */
@@ -445,7 +445,7 @@ static void sending_begin(struct sending *s, size_t row, size_t first,
                                : (struct row){refused[row - COUNT(rows)],
                                               "400 close|501 close", 0};
     s->n = row_text(s->row.text, text);
-    copy_to(&s->text, text, s->n);
+    string_assign(&s->text, text, s->n);
     s->first = first < s->n ? first : s->n;
     s->piece = piece > 0 ? piece : s->n / 500 + 1;
     s->c = client_make(server->port);
@@ -459,15 +459,16 @@ static void answer_check(const struct sending *s, bool head) {
     bool any = client_header(c, "Content-Length", text, sizeof text);
 
     check(any == (c->status != 204 && c->status != 304), "%s\nlength in\n%s",
-          s->row.text, c->head);
+          s->row.text, c->headers);
     check(client_header(c, "Date", text, sizeof text) && strlen(text) == 29,
-          "%s\nno date in\n%s", s->row.text, c->head);
+          "%s\nno date in\n%s", s->row.text, c->headers);
     check(client_header(c, "Allow", text, sizeof text) == (c->status == 405),
-          "%s\nAllow in\n%s", s->row.text, c->head);
+          "%s\nAllow in\n%s", s->row.text, c->headers);
     check(c->status < 400 || head || (c->status == 404 && c->body_len == 0) ||
               (client_header(c, "Content-Type", text, sizeof text) &&
-               strncmp(text, "text/plain", 10) == 0 && text_one_line(c->body)),
-          "%s\nno line of text:\n%s\n%s", s->row.text, c->head, c->body);
+               strncmp(text, "text/plain", 10) == 0 &&
+               text_is_one_line(c->body)),
+          "%s\nno line of text:\n%s\n%s", s->row.text, c->headers, c->body);
 }
 
 /* Whether the last answer has the field that the row names. */
@@ -505,12 +506,12 @@ static bool answers_tell(struct sending *s, const char *answers, char *told,
     int status = 0;
 
     told[0] = '\0';
-    s->c.from = 0;
-    while (s->c.from < s->c.len) {
+    s->c.input_offset = 0;
+    while (s->c.input_offset < s->c.input_len) {
         bool head = *answers == 'h';
 
-        check(client_take(&s->c, head) > 0, "%s\nno answer:\n%s", s->row.text,
-              s->c.in + s->c.from);
+        check(client_parse_response(&s->c, head) > 0, "%s\nno answer:\n%s",
+              s->row.text, s->c.input + s->c.input_offset);
         if (s->c.status == 100 && *answers == '2') /* not before a refusal */
             continue;
         check(strcmp(end, "eof") == 0, "%s\nmore behind the end", s->row.text);
@@ -530,7 +531,7 @@ static bool answers_tell(struct sending *s, const char *answers, char *told,
         answers += strcspn(answers, " ");
         answers += *answers == ' ';
         status = s->c.status;
-        if (s->c.closes)
+        if (s->c.will_close)
             end = status >= 400 && status != 412 && status != 416 &&
                           (s->c.body_len > 0 || head)
                       ? answers
@@ -547,10 +548,10 @@ static bool sending_good(struct sending *s) {
     bool good = false, field = false;
     int got;
 
-    while ((got = client_fill(&s->c)) > 0)
+    while ((got = client_receive(&s->c)) > 0)
         continue;
     check(got == 0 || errno == ECONNRESET, "%s\nno end", s->row.text);
-    s->c.in[s->c.len] = '\0';
+    s->c.input[s->c.input_len] = '\0';
     for (const char *p = s->row.answers; !good && *p != '\0';
          p += strlen(want), p += *p == '|') {
         snprintf(want, sizeof want, "%.*s", (int)strcspn(p, "|"), p);
@@ -561,7 +562,7 @@ static bool sending_good(struct sending *s) {
         print_message("in pieces of %zu and %zu:\n%s\n--> %s, not %s%s%s\n",
                       s->first, s->piece, s->row.text, told, s->row.answers,
                       field ? "" : ", or not ", field ? "" : s->row.field);
-    client_end(&s->c);
+    client_free(&s->c);
     free(s->text);
     return good && field;
 }
@@ -569,8 +570,8 @@ static bool sending_good(struct sending *s) {
 /* Makes sure that the server has read all that was sent so far: one loop reads
    from all connections before it answers on any. */
 static void server_reads(void) {
-    check(client_text(&probe, "GET", "/_health", NULL) == 200, "probe: %d",
-          probe.status);
+    check(client_request_text(&probe, "GET", "/_health", NULL) == 200,
+          "probe: %d", probe.status);
 }
 
 /* Sends all n, a piece each a turn; how many were answered wrong. */
@@ -578,7 +579,7 @@ static size_t sendings_run(struct sending *all, size_t n) {
     size_t wrong = 0;
     bool more = true;
 
-    client_drop(&probe); /* a new one is accepted after all of them */
+    client_disconnect(&probe); /* a new one is accepted after all of them */
     server_reads();
     while (more) {
         more = false;
@@ -648,10 +649,10 @@ static void test_cuts(void **state) {
 static void test_noise(void **state) {
     static char text[ROW_MAX + sizeof SENTINEL];
     struct client c = client_make(server->port);
-    uint64_t seed = the_run.random;
+    uint64_t seed = sandbox.random;
 
     (void)state;
-    part("seed %llu", (unsigned long long)seed);
+    print_step("seed %llu", (unsigned long long)seed);
     for (int i = 0; i < 3000; i++) {
         size_t n = row_text(rows[random_next(&seed) % COUNT(rows)].text, text);
 
@@ -668,11 +669,12 @@ static void test_noise(void **state) {
         check(client_connect(&c), "cannot connect");
         client_send(&c, text, n);
         shutdown(c.fd, SHUT_WR);
-        while (client_fill(&c) > 0)
+        while (client_receive(&c) > 0)
             continue;
-        check(c.len == 0 || strncmp(c.in, "HTTP/1.1 ", 9) == 0, "%.40s", c.in);
+        check(c.input_len == 0 || strncmp(c.input, "HTTP/1.1 ", 9) == 0,
+              "%.40s", c.input);
     }
-    client_end(&c);
+    client_free(&c);
     server_reads();
 }
 
@@ -681,7 +683,7 @@ static void test_noise(void **state) {
 /* Asks, and checks the status; the rest of the reply stays in c. */
 static void ask(struct client *c, const char *method, const char *target,
                 const char *headers, const char *body, int status) {
-    client_ask(c, method, target, headers, body, body ? strlen(body) : 0);
+    client_request(c, method, target, headers, body, body ? strlen(body) : 0);
     check(c->status == status, "%s %s %s%d, not %d: %s", method, target,
           headers ? headers : "", c->status, status, c->body ? c->body : "");
 }
@@ -691,7 +693,7 @@ static void etag_of(struct client *c, const char *target, char *etag) {
     ask(c, "HEAD", target, NULL, NULL, 200);
     check(client_header(c, "ETag", etag, 64) && etag[0] == '"' &&
               strlen(etag) > 2 && strchr(etag + 1, '"')[1] == '\0',
-          "%s", c->head);
+          "%s", c->headers);
 }
 
 /* Conditions with the ETag of the newest record (%s), in the order in which
@@ -737,7 +739,7 @@ static void test_etags(void **state) {
             etag_of(&c, "/tag", etag);
         }
     }
-    client_end(&c);
+    client_free(&c);
 }
 
 /* The largest value comes back byte by byte, as a whole and in parts; one byte
@@ -746,12 +748,12 @@ static void test_large(void **state) {
     enum { SIZE = 1 << 20 };
     struct client c = client_make(server->port);
     char *value = calloc(1, SIZE + 1), fields[100];
-    uint64_t seed = the_run.random;
+    uint64_t seed = sandbox.random;
 
     (void)state;
     for (size_t i = 0; i < SIZE; i++)
         value[i] = (char)(random_next(&seed) >> 32);
-    client_ask(&c, "PUT", "/large", NULL, value, SIZE);
+    client_request(&c, "PUT", "/large", NULL, value, SIZE);
     check(c.status == 201, "%d", c.status);
     ask(&c, "GET", "/large", NULL, NULL, 200);
     check(c.body_len == SIZE && memcmp(c.body, value, SIZE) == 0, "%zu bytes",
@@ -769,19 +771,19 @@ static void test_large(void **state) {
         check(c.body_len == n && memcmp(c.body, value + from, n) == 0,
               "%s%zu bytes", fields, c.body_len);
     }
-    client_ask(&c, "PUT", "/large", NULL, value, SIZE + 1);
+    client_request(&c, "PUT", "/large", NULL, value, SIZE + 1);
     check(c.status == 413 && strstr(c.body, "maxValue") != NULL, "%d %s",
           c.status, c.body);
-    client_drop(&c);
+    client_disconnect(&c);
     check(client_connect(&c) && client_send(&c, CHUNKED "100001\r\n",
                                             sizeof CHUNKED "100001\r\n" - 1),
           "cannot send");
     client_send(&c, value, SIZE + 1);
-    check(client_read(&c, false) == 413, "chunked: %d", c.status);
-    client_drop(&c);
+    check(client_read_response(&c, false) == 413, "chunked: %d", c.status);
+    client_disconnect(&c);
     ask(&c, "GET", "/large", NULL, NULL, 200);
     check(c.body_len == SIZE && memcmp(c.body, value, SIZE) == 0, "changed");
-    client_end(&c);
+    client_free(&c);
     free(value);
 }
 
@@ -792,10 +794,10 @@ static void test_expect(void **state) {
 
     (void)state;
     check(client_connect(&c) && client_send(&c, put, sizeof put - 1), "send");
-    check(client_read(&c, false) == 100, "%d", c.status);
-    check(client_send(&c, "hello", 5) && client_read(&c, false) == 201, "%d",
-          c.status);
-    client_end(&c);
+    check(client_read_response(&c, false) == 100, "%d", c.status);
+    check(client_send(&c, "hello", 5) && client_read_response(&c, false) == 201,
+          "%d", c.status);
+    client_free(&c);
 }
 
 /* Who asks for more and more and reads nothing is not read from, so he costs
@@ -817,11 +819,12 @@ static void test_unread(void **state) {
         for (int i = 0; i < 100; i++)
             ask(&other, "GET", "/unread", NULL, NULL, 200);
         for (int i = 0; i < GETS; i++)
-            check(client_read(&c, false) == 200 && strcmp(c.body, value) == 0,
+            check(client_read_response(&c, false) == 200 &&
+                      strcmp(c.body, value) == 0,
                   "answer %d: %d", i, c.status);
     }
-    client_end(&c);
-    client_end(&other);
+    client_free(&c);
+    client_free(&other);
 }
 
 /* ---- Lists ----------------------------------------------------------- */
@@ -843,19 +846,20 @@ static void test_list_keys(void **state) {
         snprintf(target, sizeof target, "/%s", keys[i]);
         ask(&c, "PUT", target, NULL, keys[i], 201);
     }
-    lines = list_walk(&server->port, 1, "&limit=5", NULL, &pages);
+    lines = list_all_keys(&server->port, 1, "&limit=5", NULL, &pages);
     for (size_t i = 0; i < COUNT(keys); i++)
-        check(listed_count(lines, keys[i]) == 1, "%s: %zu times", keys[i],
-              listed_count(lines, keys[i]));
+        check(text_count_lines(lines, keys[i]) == 1, "%s: %zu times", keys[i],
+              text_count_lines(lines, keys[i]));
     check(text_count(lines, "\n") <= 5 * pages, "%zu pages", pages);
     free(lines);
-    lines =
-        list_walk(&server->port, 1, "&prefix=%6Cs%2F&limit=16", NULL, &pages);
+    lines = list_all_keys(&server->port, 1, "&prefix=%6Cs%2F&limit=16", NULL,
+                          &pages);
     check(text_count(lines, "ls/") == 16 && strlen(lines) > 99 && pages == 1,
           "%zu pages: %s", pages, lines);
     free(lines);
-    lines = list_walk(&server->port, 1, "&prefix=_&limit=2", NULL, &pages);
-    check(listed_count(lines, "%5F") == 1 && listed_count(lines, "ls/_in") == 0,
+    lines = list_all_keys(&server->port, 1, "&prefix=_&limit=2", NULL, &pages);
+    check(text_count_lines(lines, "%5F") == 1 &&
+              text_count_lines(lines, "ls/_in") == 0,
           "%s", lines);
     free(lines);
     for (size_t i = 1; i <= 700; i++) { /* a prefix of three times the length */
@@ -863,10 +867,10 @@ static void test_list_keys(void **state) {
         strcat(query, "%41");
     }
     ask(&c, "PUT", name, NULL, "", 201);
-    lines = list_walk(&server->port, 1, query, NULL, &pages);
-    check(listed_count(lines, name + 1) == 1, "%s", lines);
+    lines = list_all_keys(&server->port, 1, query, NULL, &pages);
+    check(text_count_lines(lines, name + 1) == 1, "%s", lines);
     free(lines);
-    client_end(&c);
+    client_free(&c);
 }
 
 /* Between pages of a listing: some keys go, others come, and half of those that
@@ -877,13 +881,13 @@ static void list_trouble(size_t page) {
 
     for (size_t i = page % 40 * 200; i < page % 40 * 200 + 200; i++) {
         snprintf(target, sizeof target, "/stay/%zu", i % 400);
-        client_text(&c, "PUT", target, "again");
+        client_request_text(&c, "PUT", target, "again");
         snprintf(target, sizeof target, "/go/%zu", i);
-        client_text(&c, "DELETE", target, NULL);
+        client_request_text(&c, "DELETE", target, NULL);
         snprintf(target, sizeof target, "/come/%zu", i);
-        client_text(&c, "PUT", target, "");
+        client_request_text(&c, "PUT", target, "");
     }
-    client_end(&c);
+    client_free(&c);
 }
 
 /* What is there throughout is listed once, in pages of any size, whatever is
@@ -897,7 +901,7 @@ static void test_list_moving(void **state) {
     (void)state;
     for (int i = 0; i < 2000; i++) {
         snprintf(key, sizeof key, "/go/%d", i);
-        client_text(&c, "PUT", key, "");
+        client_request_text(&c, "PUT", key, "");
     }
     ask(&c, "PUT", "/gone/1", NULL, "", 201);
     ask(&c, "DELETE", "/gone/1", NULL, NULL, 204);
@@ -905,20 +909,21 @@ static void test_list_moving(void **state) {
     list_trouble(1);
     for (size_t i = 0; i < COUNT(queries); i++) {
         size_t pages;
-        char *lines = list_walk(&server->port, 1, queries[i],
-                                i < 2 ? list_trouble : NULL, &pages);
+        char *lines = list_all_keys(&server->port, 1, queries[i],
+                                    i < 2 ? list_trouble : NULL, &pages);
 
         for (int k = 0; k < 400; k++) {
             snprintf(key, sizeof key, "stay/%d", k);
-            check(listed_count(lines, key) == 1, "%s: %s is there %zu times",
-                  queries[i], key, listed_count(lines, key));
+            check(text_count_lines(lines, key) == 1,
+                  "%s: %s is there %zu times", queries[i], key,
+                  text_count_lines(lines, key));
             snprintf(key, sizeof key, "come/%d", k * 19);
-            check(listed_count(lines, key) <= 1, "%s is there twice", key);
+            check(text_count_lines(lines, key) <= 1, "%s is there twice", key);
         }
         check(text_count(lines, "gone/") == 0, "%s", lines);
         free(lines);
     }
-    client_end(&c);
+    client_free(&c);
 }
 
 /* ---- What the node tells --------------------------------------------- */
@@ -954,7 +959,7 @@ static void test_system(void **state) {
         "],\"leaders\":[",
     };
     struct client c = client_make(server->port);
-    struct output o;
+    struct command_result o;
 
     (void)state;
     ask(&c, "GET", "/_cluster_status", NULL, NULL, 200);
@@ -963,29 +968,31 @@ static void test_system(void **state) {
     ask(&c, "GET", "/_nodes/any/key", NULL, NULL, 200);
     tells(&c, "[\"127.0.0.1:#\"]");
     ask(&c, "GET", "/_ring", NULL, NULL, 200);
-    check(strstr(c.head, "text/html") != NULL, "%s", c.head);
+    check(strstr(c.headers, "text/html") != NULL, "%s", c.headers);
     tells(&c, "</script>");
     ask(&c, "GET", "/_nodes_discovery", NULL, NULL, 200);
     tells(&c, "[{\"Name\":\"node1\",\"Host\":\"");
     tells(&c, "\"ApiHost\":\"127.0.0.1:#\",\"Status\":\"Ready\"}]");
     ask(&c, "GET", "/_nodes_discovery_plain", NULL, NULL, 200);
     tells(&c, "127.0.0.1:#");
-    check(text_one_line(c.body), "%s", c.body);
+    check(text_is_one_line(c.body), "%s", c.body);
     ask(&c, "GET", "/", NULL, NULL, 200);
     tells(&c, "curl");
     tells(&c, "127.0.0.1:#/");
     ask(&c, "GET", "/_ready", NULL, NULL, 200);
     check(strstr(c.body, "degraded") == NULL, "%s", c.body);
 
-    part("/_metrics");
+    print_step("/_metrics");
     ask(&c, "GET", "/_metrics", NULL, NULL, 200);
-    check(strstr(c.head, "text/plain; version=0.0.4") != NULL, "%s", c.head);
-    run(&o,
+    check(strstr(c.headers, "text/plain; version=0.0.4") != NULL, "%s",
+          c.headers);
+    run_command(
+        &o,
         "command -v promtool || exit 99; "
         "curl -sS http://127.0.0.1:%d/_metrics | promtool check metrics",
         server->port);
-    check(o.code == 0 || o.code == 99, "%s%s", o.out, o.err);
-    client_end(&c);
+    check(o.exit_code == 0 || o.exit_code == 99, "%s%s", o.out, o.err);
+    client_free(&c);
 }
 
 /* ---- The command line ------------------------------------------------ */
@@ -994,9 +1001,9 @@ static void test_system(void **state) {
 static struct server *alone(const char *name, const char *flags) {
     struct server *s = server_new(name);
 
-    server_args(s, "-port 0 -peerPort 0 %s", flags);
+    server_add_args(s, "-port 0 -peerPort 0 %s", flags);
     server_start(s);
-    server_ready(s);
+    server_wait_ready(s);
     return s;
 }
 
@@ -1023,21 +1030,22 @@ static void test_flags_refused(void **state) {
         {"-initialCluster nonsense", "initialCluster"},
         {"-name=", "name"},
     };
-    struct output o;
+    struct command_result o;
 
     (void)state;
     for (size_t i = 0; i < COUNT(calls); i++) {
-        run(&o, "%s -dataPath %s/unused %s", the_run.exe, the_run.dir,
-            calls[i].flags);
-        check(o.code == 2, "%s: exit code %d: %s", calls[i].flags, o.code,
-              o.err);
-        check_refused(&o, 2, calls[i].word);
+        run_command(&o, "%s -dataPath %s/unused %s", sandbox.binary,
+                    sandbox.dir, calls[i].flags);
+        check(o.exit_code == 2, "%s: exit code %d: %s", calls[i].flags,
+              o.exit_code, o.err);
+        check_command_error(&o, 2, calls[i].word);
     }
-    run(&o, "%s -nope; echo others write there, too >&2", the_run.exe);
+    run_command(&o, "%s -nope; echo others write there, too >&2",
+                sandbox.binary);
     check(text_count(o.err, "\n") == 2 && strstr(o.err, "-nope") != NULL, "%s",
           o.err);
-    run(&o, "ls %s/unused", the_run.dir);
-    check(o.code != 0, "it has made a directory: %s", o.out);
+    run_command(&o, "ls %s/unused", sandbox.dir);
+    check(o.exit_code != 0, "it has made a directory: %s", o.out);
 }
 
 static void test_help(void **state) {
@@ -1052,18 +1060,20 @@ static void test_help(void **state) {
         "9000",      "256",         "second",
         "8G",        "curl",
     };
-    struct output o;
+    struct command_result o;
 
     (void)state;
     for (int i = 0; i <= 1; i++) {
-        run(&o, "%s %s", the_run.exe, i == 0 ? "-help" : "--help");
-        check(o.code == 0 && o.err[0] == '\0', "%d %s", o.code, o.err);
+        run_command(&o, "%s %s", sandbox.binary, i == 0 ? "-help" : "--help");
+        check(o.exit_code == 0 && o.err[0] == '\0', "%d %s", o.exit_code,
+              o.err);
         for (size_t j = 0; j < COUNT(words); j++)
             check(strstr(o.out, words[j]) != NULL, "no %s in:\n%s", words[j],
                   o.out);
     }
-    run(&o, "%s -version", the_run.exe);
-    check(o.code == 0 && text_one_line(o.out), "%d %s", o.code, o.out);
+    run_command(&o, "%s -version", sandbox.binary);
+    check(o.exit_code == 0 && text_is_one_line(o.out), "%d %s", o.exit_code,
+          o.out);
 }
 
 /* Flags in all their forms, and what they are for. */
@@ -1098,35 +1108,37 @@ static void test_flags(void **state) {
         check(calls[i].debug || strcmp(strstr(log, ready), ready) == 0,
               "it is not the last:\n%s", log);
         free(log);
-        client_end(&c);
+        client_free(&c);
         server_stop(s);
     }
 }
 
 /* IPv6, where the machine has it; with no -dataPath the data is in ./data. */
 static void test_places(void **state) {
-    struct server *s = server_plain("default", "");
-    struct output o;
+    struct server *s = server_new_command("default", "");
+    struct command_result o;
     char *log;
 
     (void)state;
-    server_args(s, "sh -c 'mkdir %s && cd %s && exec %s -port 0 -peerPort 0'",
-                s->dir, s->dir, the_run.exe);
+    server_add_args(s,
+                    "sh -c 'mkdir %s && cd %s && exec %s -port 0 -peerPort 0'",
+                    s->dir, s->dir, sandbox.binary);
     server_start(s);
-    server_ready(s);
-    run(&o, "ls %s/data/lock %s/data/node", s->dir, s->dir);
-    check(o.code == 0, "%s", o.err);
+    server_wait_ready(s);
+    run_command(&o, "ls %s/data/lock %s/data/node", s->dir, s->dir);
+    check(o.exit_code == 0, "%s", o.err);
     server_stop(s);
 
     require_ipv6();
     s = server_new("six");
-    server_args(s, "-host ::1 -port 0 -peerPort 0");
+    server_add_args(s, "-host ::1 -port 0 -peerPort 0");
     server_start(s);
-    wait_until(server_said_ready(s), LIMIT_MS, "no ready line");
+    wait_until(server_logged_ready(s), TIMEOUT_MS, "no ready line");
     log = server_log(s);
     check(strstr(log, "ready http://[::1]:") != NULL, "%s", log);
     free(log);
-    run(&o, "curl -sSgd six http://[::1]:%d/k && curl -sSg http://[::1]:%d/k",
+    run_command(
+        &o, "curl -sSgd six http://[::1]:%d/k && curl -sSg http://[::1]:%d/k",
         s->port, s->port);
     check(strcmp(o.out, "six") == 0, "%s%s", o.out, o.err);
     server_stop(s);
@@ -1136,34 +1148,37 @@ static void test_places(void **state) {
 static void test_start_refused(void **state) {
     struct server *s = alone("holder", "-partitions 16");
     struct client c = client_make(s->port);
-    struct output o;
+    struct command_result o;
     char word[MAX_PATH + 32], *at;
     int peer;
 
     (void)state;
-    part("a port in use");
+    print_step("a port in use");
     ask(&c, "GET", "/_cluster_status", NULL, NULL, 200);
     at = strstr(c.body, "\"peer\"");
     check(at != NULL && (at = strstr(at, "127.0.0.1:")) != NULL, "%s", c.body);
     peer = (int)strtol(at + 10, NULL, 10);
     for (int i = 0; i <= 1; i++) {
         snprintf(word, sizeof word, "%d", i == 0 ? s->port : peer);
-        run(&o, "%s -dataPath %s/other -port %s -peerPort %s", the_run.exe,
-            the_run.dir, i == 0 ? word : "0", i == 0 ? "0" : word);
-        check_refused(&o, 1, word);
+        run_command(&o, "%s -dataPath %s/other -port %s -peerPort %s",
+                    sandbox.binary, sandbox.dir, i == 0 ? word : "0",
+                    i == 0 ? "0" : word);
+        check_command_error(&o, 1, word);
     }
 
-    part("a directory in use, and what is none");
-    run(&o, "%s -dataPath %s -port 0 -peerPort 0 -partitions 16", the_run.exe,
-        s->dir);
-    check_refused(&o, 1, s->dir);
+    print_step("a directory in use, and what is none");
+    run_command(&o, "%s -dataPath %s -port 0 -peerPort 0 -partitions 16",
+                sandbox.binary, s->dir);
+    check_command_error(&o, 1, s->dir);
     ask(&c, "PUT", "/k", NULL, "still here", 201);
-    client_end(&c);
+    client_free(&c);
     server_stop(s);
-    run(&o, "%s -dataPath %s -port 0 -peerPort 0", the_run.exe, s->log);
-    check_refused(&o, 1, s->log);
-    run(&o, "%s -dataPath /proc/nothing-here -port 0 -peerPort 0", the_run.exe);
-    check_refused(&o, 1, "/proc/nothing-here");
+    run_command(&o, "%s -dataPath %s -port 0 -peerPort 0", sandbox.binary,
+                s->log_path);
+    check_command_error(&o, 1, s->log_path);
+    run_command(&o, "%s -dataPath /proc/nothing-here -port 0 -peerPort 0",
+                sandbox.binary);
+    check_command_error(&o, 1, "/proc/nothing-here");
 }
 
 /* With a secret only who knows it removes a node. */
@@ -1172,11 +1187,11 @@ static void test_secret(void **state) {
     struct server *s;
     struct client c;
     char flags[MAX_PATH + 32];
-    struct output o;
+    struct command_result o;
 
     (void)state;
-    run(&o, "echo 'a b ' >%s/secret", the_run.dir);
-    snprintf(flags, sizeof flags, "-secretFile %s/secret", the_run.dir);
+    run_command(&o, "echo 'a b ' >%s/secret", sandbox.dir);
+    snprintf(flags, sizeof flags, "-secretFile %s/secret", sandbox.dir);
     s = alone("closed", flags);
     c = client_make(s->port);
     ask(&c, "DELETE", target, NULL, NULL, 403);
@@ -1184,37 +1199,37 @@ static void test_secret(void **state) {
     ask(&c, "DELETE", target, "Authorization: Basic a b\r\n", NULL, 403);
     ask(&c, "DELETE", target, "Authorization: Bearer a b\r\n", NULL, 404);
     ask(&c, "PUT", "/k", NULL, "for all", 201);
-    client_end(&c);
+    client_free(&c);
     server_stop(s);
-    run(&o, "%s -dataPath %s -port 0 -peerPort 0 -secretFile %s/none",
-        the_run.exe, s->dir, the_run.dir);
-    check_refused(&o, o.code == 2 ? 2 : 1, "/none");
+    run_command(&o, "%s -dataPath %s -port 0 -peerPort 0 -secretFile %s/none",
+                sandbox.binary, s->dir, sandbox.dir);
+    check_command_error(&o, o.exit_code == 2 ? 2 : 1, "/none");
 }
 
 /* Without a view of the cluster a node answers for itself only. */
 static void test_waiting(void **state) {
     static const char *const own[] = {"/", "/_health", "/_metrics"};
     struct server *s = server_new("waiting");
-    struct client c = client_make(port_pair());
-    struct output o;
+    struct client c = client_make(port_reserve_pair());
+    struct command_result o;
     char text[32];
 
     (void)state;
-    server_args(s, "-port %d -peerPort 0 -etcd http://127.0.0.1:%d", c.port,
-                port_pair());
+    server_add_args(s, "-port %d -peerPort 0 -etcd http://127.0.0.1:%d", c.port,
+                    port_reserve_pair());
     server_start(s);
-    wait_until(client_connect(&c), LIMIT_MS, "it does not listen");
+    wait_until(client_connect(&c), TIMEOUT_MS, "it does not listen");
     for (size_t i = 0; i < COUNT(own); i++)
         ask(&c, "GET", own[i], NULL, NULL, 200);
     ask(&c, "GET", "/_ready", NULL, NULL, 503);
     ask(&c, "GET", "/_cluster_status", NULL, NULL, 503);
     ask(&c, "PUT", "/k", NULL, "1", 503);
     check(client_header(&c, "Retry-After", text, sizeof text) &&
-              text_one_line(c.body),
-          "%s%s", c.head, c.body);
-    wait_until((run(&o, "grep etcd %s", s->log), o.code == 0), LIMIT_MS,
-               "the log does not say what is waited for");
-    client_end(&c);
+              text_is_one_line(c.body),
+          "%s%s", c.headers, c.body);
+    wait_until((run_command(&o, "grep etcd %s", s->log_path), o.exit_code == 0),
+               TIMEOUT_MS, "the log does not say what is waited for");
+    client_free(&c);
     server_stop(s);
 }
 
@@ -1238,13 +1253,13 @@ static void test_list_gone(void **state) {
                                  methods[i / BATCHES], i % BATCHES * KEYS + k);
         check(client_send(&c, batch, n), "send");
         for (int k = 0; k < KEYS; k++)
-            check(client_read(&c, false) / 100 == 2, "%d", c.status);
+            check(client_read_response(&c, false) / 100 == 2, "%d", c.status);
     }
     ask(&c, "PUT", "/last", NULL, "1", 201);
-    lines = list_walk(&s->port, 1, "", NULL, &pages);
+    lines = list_all_keys(&s->port, 1, "", NULL, &pages);
     check(strcmp(lines, "last\n") == 0, "%s", lines);
     free(lines);
-    client_end(&c);
+    client_free(&c);
     server_stop(s);
 }
 
@@ -1266,50 +1281,51 @@ static void test_stop(void **state) {
     check(client_send(&c, "half-", 5), "cannot send");
     ask(&other, "GET", "/_health", NULL, NULL, 200);
     kill(s->pid, SIGTERM);
-    wait_until(client_text(&other, "GET", "/_ready", NULL) != 200, LIMIT_MS,
-               "it does not stop");
-    check(client_send(&c, "whole", 5) && client_read(&c, false) == 201, "%d",
-          c.status);
-    check(process_wait(s->pid, LIMIT_MS) == 0, "not exit code 0");
+    wait_until(client_request_text(&other, "GET", "/_ready", NULL) != 200,
+               TIMEOUT_MS, "it does not stop");
+    check(client_send(&c, "whole", 5) && client_read_response(&c, false) == 201,
+          "%d", c.status);
+    check(process_wait(s->pid, TIMEOUT_MS) == 0, "not exit code 0");
     server_start(s);
-    server_ready(s);
+    server_wait_ready(s);
     other.port = c.port = s->port;
-    client_drop(&c);
+    client_disconnect(&c);
     ask(&other, "GET", "/late", NULL, NULL, 200);
     check(strcmp(other.body, "half-whole") == 0, "%s", other.body);
     etag_of(&other, "/k", seen);
     check(strcmp(seen, etag) == 0, "%s, not %s", seen, etag);
-    check(strstr(other.head, TYPE "a/b\r\n") != NULL, "%s", other.head);
+    check(strstr(other.headers, TYPE "a/b\r\n") != NULL, "%s", other.headers);
 
-    part("SIGINT, twice");
+    print_step("SIGINT, twice");
     check(client_connect(&c) && client_send(&c, half, sizeof half - 1), "send");
     ask(&other, "GET", "/_health", NULL, NULL, 200);
     kill(s->pid, SIGINT);
-    wait_until(client_text(&other, "GET", "/_ready", NULL) != 200, LIMIT_MS,
-               "it does not stop");
+    wait_until(client_request_text(&other, "GET", "/_ready", NULL) != 200,
+               TIMEOUT_MS, "it does not stop");
     check(waitpid(s->pid, NULL, WNOHANG) == 0, "it does not wait for a write");
     kill(s->pid, SIGINT);
     check(process_wait(s->pid, 5000) == 1, "not exit code 1");
     s->pid = 0;
-    client_end(&c);
-    client_end(&other);
+    client_free(&c);
+    client_free(&other);
 }
 
 static int server_begin(void **state) {
     (void)state;
     server = alone("client", "-partitions 16 -maxValue 1M");
     probe = client_make(server->port);
-    return client_text(&probe, "PUT", "/end", "the end") == 201 ? 0 : -1;
+    return client_request_text(&probe, "PUT", "/end", "the end") == 201 ? 0
+                                                                        : -1;
 }
 
 static int server_end(void **state) {
-    client_end(&probe);
+    client_free(&probe);
     server_stop(server);
-    return servers_end(state);
+    return servers_teardown(state);
 }
 
 int main(void) {
-#define OWN(test) cmocka_unit_test_teardown(test, servers_end)
+#define OWN(test) cmocka_unit_test_teardown(test, servers_teardown)
     const struct CMUnitTest shared[] = {
         cmocka_unit_test(test_list_keys),   cmocka_unit_test(test_rows),
         cmocka_unit_test(test_cuts),        cmocka_unit_test(test_noise),
@@ -1324,7 +1340,7 @@ int main(void) {
     };
     int failed;
 
-    run_begin(300);
+    harness_init(300);
     failed = cmocka_run_group_tests(shared, server_begin, server_end);
     return failed + cmocka_run_group_tests(own, NULL, NULL);
 }
