@@ -81,9 +81,16 @@ build/asan/estoraje: $(PROGRAM)
 	@mkdir -p $(@D)
 	$(COMPILE) -o $@ estoraje.c ring.c $(LDLIBS)
 
-build/test/%: test/integration/%.c $(TEST_HEADERS) $(PROGRAM) | need-test
+build/test/%: test/integration/%.c $(TEST_HEADERS) $(PROGRAM) \
+    build/test/faults.so | need-test
 	@mkdir -p $(@D)
 	$(COMPILE) -o $@ $< -lcmocka $(LDLIBS)
+
+# The library that test/lib/faults.h loads into nodes with LD_PRELOAD.
+build/test/faults.so: SANITIZE =
+build/test/faults.so: test/lib/faults.c | need-test
+	@mkdir -p $(@D)
+	$(COMPILE) -shared -fPIC -o $@ $<
 
 build/test/%: test/unit/%.c $(TEST_HEADERS) $(PROGRAM) | need-test
 	@mkdir -p $(@D)

@@ -1,6 +1,6 @@
 /*
- * The harness for integration tests. This is the only header that a test
- * program needs to include:
+ * The harness for integration tests. Including this header provides all of
+ * these:
  *
  *   util.h      clocks, random numbers, files and text
  *   process.h   child processes
@@ -10,6 +10,9 @@
  *   client.h    a blocking HTTP client
  *   server.h    nodes, etcd and the ports that they listen on
  *   host.h      privileges and features that a machine may lack
+ *
+ * The few programs that need them also include wrapped.h, to run nodes under
+ * another command, and faults.h, to inject clock and disk faults.
  *
  * The tests see estoraje as a user does: through its flags, its exit code, its
  * log, its files and its sockets. A typical program looks like this:
@@ -38,8 +41,8 @@
  * These environment variables affect every program:
  *
  *   ESTORAJE   The binary to test. The default is ./estoraje.
- *   ONLY       Run only the tests whose names match this pattern, in which * and
- *              ? are wildcards.
+ *   ONLY       Run only the tests whose names match this pattern, in which *
+ *              and ? are wildcards.
  *   KEEP       If set, keep the data directories and logs afterwards.
  */
 

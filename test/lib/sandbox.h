@@ -122,9 +122,10 @@ static inline void sandbox_create(void) {
     sandbox.random = (uint64_t)time(NULL) << 32 | (uint64_t)getpid();
 }
 
-/* Put the sandbox in memory if `gigabytes` are free there and TMPDIR is not set.
- * etcd syncs every reconfiguration, which can take seconds on a busy disk and
- * would distort tests that measure time. Call this before harness_init(). */
+/* Put the sandbox in memory if `gigabytes` are free there and TMPDIR is not
+ * set. etcd syncs every reconfiguration, which can take seconds on a busy disk
+ * and would distort tests that measure time. Call this before
+ * harness_init(). */
 static inline void sandbox_prefer_memory(size_t gigabytes) {
     struct statvfs shm;
 

@@ -33,7 +33,8 @@ static struct {
 
 /* Reserve a port by binding a socket that never listens. Return the socket, or
  * -1 if the port is taken. SO_REUSEADDR is set only after bind(): our bind()
- * fails if another test program holds the port, but a server can still use it. */
+ * fails if another test program holds the port, but a server can still use
+ * it. */
 static inline int port_reserve(int port) {
     struct sockaddr_in address = loopback_address(port);
     int fd = socket(AF_INET, SOCK_STREAM, 0);
@@ -262,7 +263,8 @@ static inline void etcd_start(void) {
 
 /* ---- Teardown */
 
-/* Print the sanitizer's report in a server's log. Return false if it has none. */
+/* Print the sanitizer's report in a server's log. Return false if it has
+ * none. */
 static inline bool server_print_sanitizer_report(const struct server *s) {
     size_t len;
     char *log = file_read(s->log_path, &len);

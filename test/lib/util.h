@@ -57,8 +57,8 @@ static inline void *realloc_or_abort(void *memory, size_t size) {
     return memory;
 }
 
-/* Replace `*string`, which is NULL or on the heap, with a NUL-terminated copy of
- * `len` bytes. */
+/* Replace `*string`, which is NULL or on the heap, with a NUL-terminated copy
+ * of `len` bytes. */
 static inline void string_assign(char **string, const char *bytes, size_t len) {
     *string = realloc_or_abort(*string, len + 1);
     if (len > 0)
@@ -66,8 +66,8 @@ static inline void string_assign(char **string, const char *bytes, size_t len) {
     (*string)[len] = '\0';
 }
 
-/* Return the contents of a file followed by a NUL, or NULL if the file cannot be
- * opened. The caller frees the result. */
+/* Return the contents of a file followed by a NUL, or NULL if the file cannot
+ * be opened. The caller frees the result. */
 static inline char *file_read(const char *path, size_t *len) {
     FILE *file = fopen(path, "rb");
     char *contents = NULL;
@@ -150,7 +150,8 @@ static inline double number_after(const char *text, const char *label) {
     return strtod(p, NULL);
 }
 
-/* Return where a sanitizer's report begins in `text`, or NULL if it has none. */
+/* Return where a sanitizer's report begins in `text`, or NULL if it has
+ * none. */
 static inline const char *sanitizer_report(const char *text) {
     const char *report = strstr(text, "Sanitizer");
 

@@ -1,0 +1,273 @@
+/* Disks that run out of space in unusual ways, return errors or become slow. */
+
+#include "../lib/faults.h"
+#include "../lib/harness.h"
+#include "../lib/wrapped.h"
+
+enum { NODES = 3, MAX_KEY = 32 };
+
+static bool is_success(int status) {
+    return status >= 200 && status < 300;
+}
+
+/* Send a request for the key that consists of the digits of `number`. */
+static int request_key(struct client *c, const char *method, int number,
+                       const char *value) {
+    char target[MAX_KEY];
+
+    snprintf(target, sizeof target, "/%d", number);
+    return client_request_text(c, method, target, value);
+}
+
+/* Start a standalone node whose data directory is on the given file system. */
+static struct server *start_node_on(const char *disk, const char *wrapper,
+                                    int partitions) {
+    struct server *node = server_new_wrapped("small-disk", wrapper);
+
+    server_add_args(node, "-dataPath %s/data -partitions %d", disk, partitions);
+    server_start_and_wait(node);
+    return node;
+}
+
+/* ---- A small ext4 file system */
+
+/* Mount a 64 MB file system with 64 inodes, half of whose blocks are reserved
+ * for root. A file fills the other half, so that only root can still write. */
+static const char *mount_nearly_full_ext4(void) {
+    if (geteuid() != 0)
+        skip_because("only root can mount an ext4 image");
+    return mount_private("-m", "PATH=$PATH:/sbin; "
+                               "truncate -s 64M $0.image; "
+                               "mkfs.ext4 -q -F -m 50 -N 64 $0.image; "
+                               "mount -o loop $0.image $0; "
+                               "head -c 36M /dev/zero >$0/filler");
+}
+
+/* Write enough keys to reach every partition. Return false as soon as a write
+ * is rejected. */
+static bool write_to_every_partition(struct client *c) {
+    enum { KEYS = 100 };
+
+    for (int key = 0; key < KEYS; key++) {
+        if (!is_success(request_key(c, "PUT", key, "1")))
+            return false;
+    }
+    return true;
+}
+
+static void test_root_can_use_reserved_blocks(void **state) {
+    const char *disk = mount_nearly_full_ext4();
+    struct server *node = start_node_on(disk, NO_WRAPPER, 16);
+    struct client c = client_make(node->port);
+
+    (void)state;
+    check_request(&c, "PUT", "/key", "1", 201);
+    client_free(&c);
+    server_stop(node);
+}
+
+/* A partition's log is created by its first write, which needs an inode. */
+static void test_writes_are_rejected_while_inodes_are_exhausted(void **state) {
+    enum { RECOVERY_TIMEOUT_MS = 5000 };
+    const char *disk = mount_nearly_full_ext4();
+    struct server *node = start_node_on(disk, NO_WRAPPER, 16);
+    struct client c = client_make(node->port);
+    struct command_result shell;
+
+    (void)state;
+    check_request(&c, "PUT", "/key", "1", 201);
+
+    print_step("use up all inodes");
+    run_command(&shell, "i=0; while : >%s/empty-$i; do i=$((i + 1)); done",
+                disk);
+    write_to_every_partition(&c);
+    check(c.status == 507, "expected 507, got %d", c.status);
+    check_request(&c, "DELETE", "/missing", NULL, 404);
+    check_request(&c, "DELETE", "/key", NULL, 204);
+
+    print_step("free the inodes");
+    run_command(&shell, "rm %s/empty-*", disk);
+    wait_until(write_to_every_partition(&c), RECOVERY_TIMEOUT_MS,
+               "writes are still rejected: %d %s", c.status, c.body);
+    client_free(&c);
+    server_stop(node);
+}
+
+/* Repeat a write until it succeeds, and return how often it was rejected. */
+static int put_with_retries(struct client *c, int key, const char *value) {
+    enum { RETRY_INTERVAL_MS = 10 };
+    long deadline = now_ms() + TIMEOUT_MS;
+    int rejections = 0;
+
+    while (!is_success(request_key(c, "PUT", key, value))) {
+        check(now_ms() < deadline, "key %d is still rejected: %d %s", key,
+              c->status, c->body);
+        rejections++;
+        sleep_ms(RETRY_INTERVAL_MS);
+    }
+    return rejections;
+}
+
+/* The test writes 100 MB in total, but only 4 MB are live at any time.
+ * Compaction must free space fast enough that few writes are rejected. */
+static void test_overwrites_continue_on_a_small_disk(void **state) {
+    enum { VALUE_BYTES = 20000, KEYS = 200, KEY_STRIDE = 7, WRITES = 5000 };
+    enum { MAX_REJECTIONS = WRITES / 50 };
+    static char value[VALUE_BYTES + 1];
+    const char *disk = mount_nearly_full_ext4();
+    struct server *node = start_node_on(disk, NO_WRAPPER, 16);
+    struct client c = client_make(node->port);
+    int rejections = 0;
+
+    (void)state;
+    memset(value, 'v', VALUE_BYTES);
+    for (int i = 0; i < WRITES; i++)
+        rejections += put_with_retries(&c, i * KEY_STRIDE % KEYS, value);
+    check(rejections < MAX_REJECTIONS, "%d writes were rejected", rejections);
+    client_free(&c);
+    server_stop(node);
+}
+
+/* ---- A quota */
+
+/* Delete the keys from `first` up to, but not including, `end`. */
+static void delete_keys(struct client *c, int first, int end) {
+    for (int key = first; key < end; key++) {
+        int status = request_key(c, "DELETE", key, NULL);
+        check(status == 204, "key %d: %d %s", key, status, c->body);
+    }
+}
+
+/* Under a quota, writes fail although the disk reports free space. A deletion
+ * writes a tombstone, so the node must have reserved space for that in advance,
+ * and must find the reservation again after a crash. */
+static void test_deletes_free_space_when_a_quota_is_reached(void **state) {
+    enum { DISK_MEGABYTES = 60, VALUE_BYTES = 100000 };
+    static char value[VALUE_BYTES + 1];
+    const char *disk = mount_tmpfs(DISK_MEGABYTES);
+    struct server *node =
+        start_node_on(disk, faults_wrapper(NORMAL_CLOCK_SPEED), 2);
+    struct client c = client_make(node->port);
+    struct command_result fill;
+    int keys = 0;
+
+    (void)state;
+    print_step("write until the quota is reached");
+    memset(value, 'v', VALUE_BYTES);
+    while (request_key(&c, "PUT", keys, value) == 201)
+        keys++;
+    check(c.status == 507, "expected 507, got %d", c.status);
+    check(strstr(c.body, node->name) != NULL, "no node is named: %s", c.body);
+
+    print_step("let another process take the last free blocks");
+    run_command(&fill, "cat /dev/zero >%s/filler", disk);
+    check(fill.exit_code != 0, "the disk is not full");
+
+    print_step("delete %d keys, with a crash halfway", keys);
+    delete_keys(&c, 0, keys / 2);
+    server_kill(node);
+    client_disconnect(&c);
+    server_start_and_wait(node);
+    delete_keys(&c, keys / 2, keys);
+
+    wait_until(client_request_text(&c, "PUT", "/key", value) == 201, TIMEOUT_MS,
+               "no space was freed: %d %s", c.status, c.body);
+    client_free(&c);
+    server_stop(node);
+}
+
+/* ---- One bad disk in a cluster */
+
+static bool no_partition_is_moving(struct client *c) {
+    int status = client_request_text(c, "GET", "/_cluster_status", NULL);
+
+    return status == 200 && number_after(c->body, "\"moving\"") == 0;
+}
+
+static void wait_for_rebalancing(struct client *c) {
+    wait_until(no_partition_is_moving(c), TIMEOUT_MS,
+               "partitions are still moving: %s", c->body);
+}
+
+/* Start three nodes, of which the last one can be given disk faults. With
+ * -sync always, every write waits for the disks of all replicas. */
+static void start_cluster(struct server *nodes[NODES]) {
+    nodes[0] = server_new_wrapped("a", NO_WRAPPER);
+    nodes[1] = server_new_wrapped("b", NO_WRAPPER);
+    nodes[2] = server_new_wrapped("c", faults_wrapper(NORMAL_CLOCK_SPEED));
+    servers_start_cluster(nodes, NODES, "-partitions 4 -sync always");
+
+    struct client c = client_make(nodes[0]->port);
+    wait_for_rebalancing(&c);
+    client_free(&c);
+}
+
+/* Write enough keys that node c leads the partitions of some of them. */
+static void write_keys_eventually(struct client *c) {
+    enum { KEYS = 16 };
+
+    for (int key = 0; key < KEYS; key++) {
+        wait_until(is_success(request_key(c, "PUT", key, "1")), TIMEOUT_MS,
+                   "key %d: %d %s", key, c->status, c->body);
+    }
+}
+
+/* A leader that cannot append to its log must hand over its partitions, and it
+ * must become a replica again when its disk recovers. */
+static void test_leader_with_a_failing_disk_steps_down(void **state) {
+    struct server *nodes[NODES];
+
+    (void)state;
+    start_cluster(nodes);
+    struct client c = client_make(nodes[0]->port);
+
+    fault_enable(nodes[2], FAULT_FAILING_WRITES);
+    write_keys_eventually(&c);
+    fault_disable(nodes[2], FAULT_FAILING_WRITES);
+    wait_for_rebalancing(&c);
+
+    client_free(&c);
+    servers_stop_cluster(nodes, NODES);
+}
+
+/* A replica with a slow disk is evicted, but it soon catches up. If it were
+ * promoted again every time, it would delay every one of these writes. */
+static void test_replica_with_a_slow_disk_rarely_delays_writes(void **state) {
+    enum { WRITES = 6, DELAY_THRESHOLD_MS = 1000, TIME_TO_CATCH_UP_MS = 4000 };
+    struct server *nodes[NODES];
+    int delayed = 0;
+
+    (void)state;
+    start_cluster(nodes);
+    struct client c = client_make(nodes[0]->port);
+    write_keys_eventually(&c);
+
+    fault_enable(nodes[2], FAULT_SLOW_SYNC);
+    for (int i = 0; i < WRITES; i++) {
+        long started_at = now_ms();
+
+        client_request_text(&c, "PUT", "/key", "1");
+        if (now_ms() - started_at > DELAY_THRESHOLD_MS)
+            delayed++;
+        sleep_ms(TIME_TO_CATCH_UP_MS);
+    }
+    print_step("%d of %d writes were delayed", delayed, WRITES);
+    check(delayed < WRITES / 2, "too many writes were delayed");
+
+    client_free(&c);
+    servers_stop_cluster(nodes, NODES);
+}
+
+int main(void) {
+    const struct CMUnitTest tests[] = {
+        isolated_test(test_root_can_use_reserved_blocks),
+        isolated_test(test_writes_are_rejected_while_inodes_are_exhausted),
+        isolated_test(test_overwrites_continue_on_a_small_disk),
+        isolated_test(test_deletes_free_space_when_a_quota_is_reached),
+        isolated_test(test_leader_with_a_failing_disk_steps_down),
+        isolated_test(test_replica_with_a_slow_disk_rarely_delays_writes),
+    };
+
+    harness_init(300);
+    return cmocka_run_group_tests(tests, NULL, NULL);
+}
