@@ -1,6 +1,7 @@
-/* ring_test.c - the promises of ring.h, on clusters of many sizes and shapes */
+/* Unit tests for the guarantees that ring.h documents. */
 #include <setjmp.h>
 #include <stdarg.h>
+#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 #include <stdio.h>
@@ -10,209 +11,355 @@
 
 #include "../../ring.h"
 
-/* A cluster and the answer for it. */
-struct crew {
-    unsigned count, partitions, copies;
+#define ARRAY_LENGTH(array) (sizeof(array) / sizeof((array)[0]))
+
+/* The server's defaults, which most tests use. */
+#define PARTITIONS 256
+#define REPLICAS   3
+
+/* ring.h allows 105% of the average, rounded up to a whole partition. These
+ * limits include that rounding for the cluster sizes that we test. */
+#define STORED_PERCENT_MAX 107
+#define LED_PERCENT_MAX    109
+
+/* Statistical properties are checked over this many sets of member names. */
+#define NAME_SETS 16
+
+/* ------------------------------------------------------------------ Helpers */
+
+/* The input and the output of one call to ring_assign(). */
+struct cluster {
+    unsigned member_count;
     struct ring_member members[RING_MEMBERS_MAX];
-    char names[RING_MEMBERS_MAX][16];
+    char names[RING_MEMBERS_MAX][32];
+
+    unsigned partition_count;
+    unsigned replica_count;
     uint8_t replicas[RING_PARTITIONS_MAX * RING_REPLICAS_MAX];
 };
 
-/* Whether the member is among the first n replicas of the partition. */
-static int crew_keeps(const struct crew *crew, unsigned partition, unsigned n,
-                      unsigned member) {
-    return memchr(crew->replicas + partition * crew->copies, (int)member, n) !=
-           NULL;
-}
+/* Create members that each have their own zone. Every value of `name_set` gives
+ * different names, and therefore a different placement. */
+static void cluster_init(struct cluster *cluster, unsigned member_count,
+                         unsigned name_set) {
+    cluster->member_count = member_count;
+    for (unsigned member = 0; member < member_count; member++) {
+        char *name = cluster->names[member];
+        unsigned number = name_set * 100 + member + 1;
 
-/* How many partitions the member keeps, and in *leads how many it leads. */
-static unsigned crew_load(const struct crew *crew, unsigned member,
-                          unsigned *leads) {
-    unsigned load = 0;
-
-    *leads = 0;
-    for (unsigned p = 0; p < crew->partitions; p++) {
-        load += (unsigned)crew_keeps(crew, p, crew->copies, member);
-        *leads += (unsigned)crew_keeps(crew, p, 1, member);
-    }
-    return load;
-}
-
-/*
- * Makes a cluster of count members with the names of a set, and assigns. zones
- * has a letter for the zone of each member; NULL: each has its own. Checks that
- * no partition has a member twice.
- */
-static void crew_init(struct crew *crew, unsigned count, const char *zones,
-                      unsigned set, unsigned partitions, unsigned wanted) {
-    static const char letters[][2] = {"a", "b", "c", "d", "e"};
-
-    crew->count = count;
-    crew->partitions = partitions;
-    for (unsigned m = 0; m < count; m++) {
-        snprintf(crew->names[m], sizeof crew->names[m],
-                 set % 2 ? "node%u" : "db-%u.example", set * 100 + m + 1);
-        crew->members[m].name = crew->names[m];
-        crew->members[m].zone =
-            zones ? letters[zones[m] - 'a'] : crew->names[m];
-    }
-    memset(crew->replicas, 0xff, sizeof crew->replicas);
-    crew->copies =
-        ring_assign(crew->members, count, partitions, wanted, crew->replicas);
-    assert_int_equal(crew->copies, wanted < count ? wanted : count);
-    for (unsigned i = 0; i < partitions * crew->copies; i++) {
-        assert_true(crew->replicas[i] < count);
-        assert_false(crew_keeps(crew, i / crew->copies, i % crew->copies,
-                                crew->replicas[i]));
+        if (name_set % 2 == 0)
+            snprintf(name, sizeof cluster->names[0], "db-%u.example", number);
+        else
+            snprintf(name, sizeof cluster->names[0], "node%u", number);
+        cluster->members[member] = (struct ring_member){name, name};
     }
 }
 
-/*
- * A key's hash is what others compute, wherever the key stands in memory, and
- * its top bits are the partition. (The first
- * vector is in several libraries' tests; all are what `openssl mac` says with
- * c-rounds:1, d-rounds:3 and size:16 of the bytes 0, 1, 2...)
- */
-static void test_keys(void **state) {
-    static const uint64_t vectors[][3] = {
-        {0, 0xbea58827b2bc7ee7, 0x013030dd6adb62fd},
-        {1, 0xa8edd36004376ffc, 0x63f02f2bcc73055e},
-        {7, 0xc3e0aaf223b98410, 0x77ab4808c82e2fa6},
-        {8, 0xb4dae3d5e1fe12aa, 0x99c7f935ab164f72},
-        {15, 0x6c52bdb205557ec1, 0x09017e1eeccd2129},
-        {63, 0x6f42fe4ee300584c, 0xad6052a70a6b9f07},
+/* Create one member for each letter of `layout`, which names its zone. For
+ * example, "aab" puts two members in zone a and one in zone b. */
+static void cluster_init_zones(struct cluster *cluster, const char *layout,
+                               unsigned name_set) {
+    static const char *const zones[] = {"a", "b", "c", "d", "e"};
+
+    cluster_init(cluster, (unsigned)strlen(layout), name_set);
+    for (unsigned member = 0; member < cluster->member_count; member++)
+        cluster->members[member].zone = zones[layout[member] - 'a'];
+}
+
+static unsigned replica_at(const struct cluster *cluster, unsigned partition,
+                           unsigned rank) {
+    return cluster->replicas[partition * cluster->replica_count + rank];
+}
+
+static bool is_replica(const struct cluster *cluster, unsigned partition,
+                       unsigned member) {
+    for (unsigned rank = 0; rank < cluster->replica_count; rank++) {
+        if (replica_at(cluster, partition, rank) == member)
+            return true;
+    }
+    return false;
+}
+
+static unsigned min_unsigned(unsigned a, unsigned b) {
+    return a < b ? a : b;
+}
+
+/* Call ring_assign() and check that every replica set is complete and consists
+ * of distinct members. */
+static void cluster_assign(struct cluster *cluster, unsigned partition_count,
+                           unsigned replication_factor) {
+    memset(cluster->replicas, 0xff, sizeof cluster->replicas);
+    cluster->partition_count = partition_count;
+    cluster->replica_count =
+        ring_assign(cluster->members, cluster->member_count, partition_count,
+                    replication_factor, cluster->replicas);
+    assert_int_equal(cluster->replica_count,
+                     min_unsigned(replication_factor, cluster->member_count));
+
+    for (unsigned partition = 0; partition < partition_count; partition++) {
+        bool is_used[RING_MEMBERS_MAX] = {false};
+
+        for (unsigned rank = 0; rank < cluster->replica_count; rank++) {
+            unsigned member = replica_at(cluster, partition, rank);
+
+            assert_true(member < cluster->member_count);
+            assert_false(is_used[member]);
+            is_used[member] = true;
+        }
+    }
+}
+
+/* Check that every member appears in the first `rank_count` ranks of at least
+ * one partition, and of at most `percent_max` percent of the average. */
+static void assert_balanced(const struct cluster *cluster, unsigned rank_count,
+                            unsigned percent_max) {
+    unsigned load[RING_MEMBERS_MAX] = {0};
+    unsigned total = cluster->partition_count * rank_count;
+    unsigned limit = total * percent_max / (cluster->member_count * 100);
+
+    for (unsigned p = 0; p < cluster->partition_count; p++) {
+        for (unsigned rank = 0; rank < rank_count; rank++)
+            load[replica_at(cluster, p, rank)]++;
+    }
+    for (unsigned member = 0; member < cluster->member_count; member++)
+        assert_in_range(load[member], 1, limit);
+}
+
+/* Return the number of replicas in `after` that did not exist in `before`. */
+static unsigned count_moved_replicas(const struct cluster *before,
+                                     const struct cluster *after) {
+    unsigned moved = 0;
+
+    for (unsigned p = 0; p < after->partition_count; p++) {
+        for (unsigned rank = 0; rank < after->replica_count; rank++) {
+            if (!is_replica(before, p, replica_at(after, p, rank)))
+                moved++;
+        }
+    }
+    return moved;
+}
+
+static unsigned count_distinct_letters(const char *text) {
+    unsigned count = 0;
+
+    for (const char *letter = text; *letter != '\0'; letter++) {
+        bool is_last_occurrence = strchr(letter + 1, *letter) == NULL;
+
+        if (is_last_occurrence)
+            count++;
+    }
+    return count;
+}
+
+/* Check that each partition spans as many of the layout's zones as it can. */
+static void assert_zones_distinct(const struct cluster *cluster,
+                                  const char *layout) {
+    unsigned expected =
+        min_unsigned(count_distinct_letters(layout), cluster->replica_count);
+
+    for (unsigned p = 0; p < cluster->partition_count; p++) {
+        char zones[RING_REPLICAS_MAX + 1] = "";
+
+        for (unsigned rank = 0; rank < cluster->replica_count; rank++)
+            zones[rank] = layout[replica_at(cluster, p, rank)];
+        assert_int_equal(count_distinct_letters(zones), expected);
+    }
+}
+
+/* -------------------------------------------------------------- Key hashing */
+
+/* Each key consists of the bytes 0, 1, 2 and so on, and is tested at every
+ * alignment. The expected hashes come from `openssl mac` with SipHash and the
+ * options c-rounds:1, d-rounds:3 and size:16. */
+static void test_hash_matches_reference_vectors(void **state) {
+    static const struct {
+        size_t key_bytes;
+        uint64_t hash[2];
+    } vectors[] = {
+        {0, {0xbea58827b2bc7ee7, 0x013030dd6adb62fd}},
+        {1, {0xa8edd36004376ffc, 0x63f02f2bcc73055e}},
+        {7, {0xc3e0aaf223b98410, 0x77ab4808c82e2fa6}},
+        {8, {0xb4dae3d5e1fe12aa, 0x99c7f935ab164f72}},
+        {15, {0x6c52bdb205557ec1, 0x09017e1eeccd2129}},
+        {63, {0x6f42fe4ee300584c, 0xad6052a70a6b9f07}},
     };
     const uint64_t secret[2] = {0x0706050403020100, 0x0f0e0d0c0b0a0908};
 
     (void)state;
-    for (size_t i = 0; i < sizeof vectors / sizeof *vectors; i++) {
-        for (size_t at = 0; at < 8; at++) {
-            unsigned char key[80];
+    for (size_t offset = 0; offset < sizeof(uint64_t); offset++) {
+        unsigned char buffer[80];
+
+        for (size_t i = 0; i < sizeof buffer; i++)
+            buffer[i] = (unsigned char)(i - offset);
+        for (size_t i = 0; i < ARRAY_LENGTH(vectors); i++) {
             uint64_t hash[2];
 
-            for (size_t b = 0; b < sizeof key; b++)
-                key[b] = (unsigned char)(b - at);
-            ring_hash(key + at, (size_t)vectors[i][0], secret, hash);
-            assert_memory_equal(hash, vectors[i] + 1, sizeof hash);
+            ring_hash(buffer + offset, vectors[i].key_bytes, secret, hash);
+            assert_memory_equal(hash, vectors[i].hash, sizeof hash);
         }
     }
-    assert_int_equal(ring_partition(0xfedcba9876543210, 1), 0);
-    assert_int_equal(ring_partition(0xfedcba9876543210, 256), 0xfe);
-    assert_int_equal(ring_partition(0xfedcba9876543210, 4096), 0xfed);
 }
 
-/* Limits are served, and what is beyond them is refused. */
-static void test_limits(void **state) {
-    static struct crew crew;
-    struct ring_member *members = crew.members;
-    uint8_t *replicas = crew.replicas;
+static void test_partition_is_top_bits_of_hash(void **state) {
+    const uint64_t hash = 0xfedcba9876543210;
 
     (void)state;
-    crew_init(&crew, 1, NULL, 0, 1, 3);
-    for (unsigned set = 0; set < 100; set++) /* too few for even loads */
-        crew_init(&crew, 5, "aaaaa", set, 8, 4);
-    crew_init(&crew, RING_MEMBERS_MAX, NULL, 0, RING_PARTITIONS_MAX,
-              RING_REPLICAS_MAX);
-    assert_int_equal(ring_assign(members, 0, 256, 3, replicas), 0);
-    assert_int_equal(ring_assign(members, 3, 0, 3, replicas), 0);
-    assert_int_equal(ring_assign(members, 3, 256, 0, replicas), 0);
-    assert_int_equal(
-        ring_assign(members, RING_MEMBERS_MAX + 1, 256, 3, replicas), 0);
-    assert_int_equal(
-        ring_assign(members, 3, RING_PARTITIONS_MAX + 1, 3, replicas), 0);
-    assert_int_equal(
-        ring_assign(members, 3, 256, RING_REPLICAS_MAX + 1, replicas), 0);
+    assert_int_equal(ring_partition(hash, 1), 0);
+    assert_int_equal(ring_partition(hash, 256), 0xfe);
+    assert_int_equal(ring_partition(hash, 4096), 0xfed);
 }
 
-/*
- * Nodes of different versions must agree, so the answer for given members never
- * changes; nor does it with the order in which they are given.
- */
-static void test_same_answer(void **state) {
-    static struct crew crew, other;
-    uint64_t hash[2];
+/* -------------------------------------------------------- Replica placement */
+
+static void test_smallest_and_largest_clusters_work(void **state) {
+    static struct cluster cluster;
 
     (void)state;
-    crew_init(&crew, 7, "aabbccd", 1, 256, 3);
-    ring_hash(crew.replicas, 256 * 3, (uint64_t[2]){0, 0}, hash);
-    assert_int_equal(hash[0], 0xf47148bba0ac34f4);
-    for (unsigned step = 1; step < 7; step++) {
-        for (unsigned m = 0; m < 7; m++)
-            other.members[m] = crew.members[(m * step + step) % 7];
-        ring_assign(other.members, 7, 256, 3, other.replicas);
-        for (unsigned i = 0; i < 256 * 3; i++)
-            assert_int_equal((other.replicas[i] * step + step) % 7,
-                             crew.replicas[i]);
+    cluster_init(&cluster, 1, 0);
+    cluster_assign(&cluster, 1, REPLICAS);
+    cluster_init(&cluster, RING_MEMBERS_MAX, 0);
+    cluster_assign(&cluster, RING_PARTITIONS_MAX, RING_REPLICAS_MAX);
+}
+
+/* With one zone and very few partitions, some of these placements can be
+ * completed only by relaxing both constraints. */
+static void test_replica_sets_are_complete_even_if_unbalanced(void **state) {
+    static struct cluster cluster;
+
+    (void)state;
+    for (unsigned name_set = 0; name_set < 100; name_set++) {
+        cluster_init_zones(&cluster, "aaaaa", name_set);
+        cluster_assign(&cluster, 8, 4);
     }
 }
 
-/* Who joins takes its share, and little else moves; loads are even. */
-static void test_joins(void **state) {
-    static struct crew before, after;
-    const unsigned sets = 16;
+static void test_out_of_range_arguments_are_rejected(void **state) {
+    static const struct {
+        unsigned members, partitions, replicas;
+    } cases[] = {
+        {0, PARTITIONS, REPLICAS}, {RING_MEMBERS_MAX + 1, PARTITIONS, REPLICAS},
+        {3, 0, REPLICAS},          {3, RING_PARTITIONS_MAX + 1, REPLICAS},
+        {3, PARTITIONS, 0},        {3, PARTITIONS, RING_REPLICAS_MAX + 1},
+    };
+    static struct cluster cluster;
 
     (void)state;
-    for (unsigned n = 3; n <= 12; n++) {
-        unsigned least = sets * 256 * 3 / (n + 1);
-        unsigned moved = 0, leads, most = 0, most_leads = 0;
+    cluster_init(&cluster, RING_MEMBERS_MAX, 0);
+    for (size_t i = 0; i < ARRAY_LENGTH(cases); i++) {
+        unsigned result =
+            ring_assign(cluster.members, cases[i].members, cases[i].partitions,
+                        cases[i].replicas, cluster.replicas);
 
-        for (unsigned set = 0; set < sets; set++) {
-            crew_init(&before, n, NULL, set, 256, 3);
-            crew_init(&after, n + 1, NULL, set, 256, 3);
-            for (unsigned i = 0; i < 256 * 3; i++)
-                moved += !crew_keeps(&before, i / 3, 3, after.replicas[i]);
-            for (unsigned m = 0; m < n; m++) {
-                unsigned load = crew_load(&before, m, &leads);
-
-                most = load > most ? load : most;
-                most_leads = leads > most_leads ? leads : most_leads;
-            }
-        }
-        print_message("%2u members: most kept %.3f and led %.3f of the mean, "
-                      "a join moves %.3f of the least\n",
-                      n, most * n / 768.0, most_leads * n / 256.0,
-                      (double)moved / least);
-        assert_in_range(most * n * 100, 768 * 100, 768 * 107);
-        assert_in_range(most_leads * n * 100, 256 * 100, 256 * 109);
-        assert_in_range(moved * 100 / least, 97, 110);
+        assert_int_equal(result, 0);
     }
 }
 
-/* Replicas are in distinct zones; in zones of one size loads are even too. */
-static void test_zones(void **state) {
-    static const char *const layouts[] = {"aaaaa", "aabb",  "aabbccdd", "aab",
-                                          "aabc",  "aabbc", "aaaabcde"};
-    static struct crew crew;
+/* Nodes that run different releases must agree on the placement, so the result
+ * for a given cluster must never change. */
+static void test_placement_is_stable_across_releases(void **state) {
+    static struct cluster cluster;
+    const uint64_t no_secret[2] = {0, 0};
+    uint64_t digest[2];
 
     (void)state;
-    for (unsigned i = 0; i < 7 * 3; i++) {
-        const char *zones = layouts[i / 3];
-        unsigned count = (unsigned)strlen(zones), wanted = 2 + i % 3, leads;
-        unsigned distinct = (unsigned)(zones[count - 1] - 'a') + 1;
+    cluster_init_zones(&cluster, "aabbccd", 1);
+    cluster_assign(&cluster, PARTITIONS, REPLICAS);
+    ring_hash(cluster.replicas, PARTITIONS * REPLICAS, no_secret, digest);
+    assert_int_equal(digest[0], 0xf47148bba0ac34f4);
+}
 
-        crew_init(&crew, count, zones, i, 256, wanted);
-        for (unsigned p = 0; p < 256; p++) {
-            unsigned seen = 0, different = 0;
+static void test_member_order_does_not_matter(void **state) {
+    static struct cluster original, shuffled;
 
-            for (unsigned r = 0; r < crew.copies; r++)
-                seen |= 1U << (zones[crew.replicas[p * crew.copies + r]] - 'a');
-            for (; seen != 0; seen &= seen - 1)
-                different++;
-            assert_int_equal(different,
-                             distinct < crew.copies ? distinct : crew.copies);
+    (void)state;
+    cluster_init_zones(&original, "aabbccd", 1);
+    cluster_assign(&original, PARTITIONS, REPLICAS);
+
+    /* The member count is prime, so every stride gives a permutation. */
+    unsigned count = original.member_count;
+    shuffled.member_count = count;
+    for (unsigned stride = 1; stride < count; stride++) {
+        for (unsigned i = 0; i < count; i++)
+            shuffled.members[i] = original.members[(i + 1) * stride % count];
+        cluster_assign(&shuffled, PARTITIONS, REPLICAS);
+        for (unsigned i = 0; i < PARTITIONS * REPLICAS; i++)
+            assert_string_equal(shuffled.members[shuffled.replicas[i]].name,
+                                original.members[original.replicas[i]].name);
+    }
+}
+
+static void test_replicas_and_leaders_are_balanced(void **state) {
+    static struct cluster cluster;
+
+    (void)state;
+    for (unsigned member_count = 3; member_count <= 12; member_count++) {
+        for (unsigned name_set = 0; name_set < NAME_SETS; name_set++) {
+            cluster_init(&cluster, member_count, name_set);
+            cluster_assign(&cluster, PARTITIONS, REPLICAS);
+            assert_balanced(&cluster, REPLICAS, STORED_PERCENT_MAX);
+            assert_balanced(&cluster, 1, LED_PERCENT_MAX);
         }
-        for (unsigned m = 0; m < count; m++)
-            if (i / 3 < 3)
-                assert_in_range(crew_load(&crew, m, &leads) * count * 100, 1,
-                                256 * crew.copies * 107);
+    }
+}
+
+/* Ideally, the new member receives an average load and nothing else moves. */
+static void test_adding_a_member_moves_few_replicas(void **state) {
+    static struct cluster before, after;
+
+    (void)state;
+    for (unsigned member_count = 3; member_count <= 12; member_count++) {
+        unsigned ideal = NAME_SETS * PARTITIONS * REPLICAS / (member_count + 1);
+        unsigned moved = 0;
+
+        for (unsigned name_set = 0; name_set < NAME_SETS; name_set++) {
+            cluster_init(&before, member_count, name_set);
+            cluster_assign(&before, PARTITIONS, REPLICAS);
+            cluster_init(&after, member_count + 1, name_set);
+            cluster_assign(&after, PARTITIONS, REPLICAS);
+            moved += count_moved_replicas(&before, &after);
+        }
+        unsigned percent_of_ideal = moved * 100 / ideal;
+        assert_in_range(percent_of_ideal, 97, 110);
+    }
+}
+
+static void test_replicas_prefer_distinct_zones(void **state) {
+    static const struct {
+        const char *layout;
+        bool has_equal_zones; /* Only then is the load also balanced. */
+    } cases[] = {
+        {"aaaaa", true}, {"aabb", true},   {"aabbccdd", true},  {"aab", false},
+        {"aabc", false}, {"aabbc", false}, {"aaaabcde", false},
+    };
+    static struct cluster cluster;
+    unsigned name_set = 0;
+
+    (void)state;
+    for (size_t i = 0; i < ARRAY_LENGTH(cases); i++) {
+        for (unsigned factor = 2; factor <= 4; factor++) {
+            cluster_init_zones(&cluster, cases[i].layout, name_set);
+            name_set++;
+            cluster_assign(&cluster, PARTITIONS, factor);
+            assert_zones_distinct(&cluster, cases[i].layout);
+            if (cases[i].has_equal_zones)
+                assert_balanced(&cluster, cluster.replica_count,
+                                STORED_PERCENT_MAX);
+        }
     }
 }
 
 int main(void) {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(test_keys),        cmocka_unit_test(test_limits),
-        cmocka_unit_test(test_same_answer), cmocka_unit_test(test_joins),
-        cmocka_unit_test(test_zones),
+        cmocka_unit_test(test_hash_matches_reference_vectors),
+        cmocka_unit_test(test_partition_is_top_bits_of_hash),
+        cmocka_unit_test(test_smallest_and_largest_clusters_work),
+        cmocka_unit_test(test_replica_sets_are_complete_even_if_unbalanced),
+        cmocka_unit_test(test_out_of_range_arguments_are_rejected),
+        cmocka_unit_test(test_placement_is_stable_across_releases),
+        cmocka_unit_test(test_member_order_does_not_matter),
+        cmocka_unit_test(test_replicas_and_leaders_are_balanced),
+        cmocka_unit_test(test_adding_a_member_moves_few_replicas),
+        cmocka_unit_test(test_replicas_prefer_distinct_zones),
     };
 
     return cmocka_run_group_tests(tests, NULL, NULL);
