@@ -1,388 +1,519 @@
 #!/usr/bin/env bash
+# Measure the cost of a request, and the effect of background work and failures
+# on clients.
 #
-# bench.sh - what a request costs, and what its clients feel of everything else.
+# Usage: make bench [SETTING=VALUE...]
 #
-#     make bench [SETTING=VALUE ...]
+#   Setting     Default      Meaning
+#   rows        (all)        The benchmarks to run, from the list below.
+#   runs        5            Runs per measurement. The median is reported.
+#   seconds     2            The duration of one run.
+#   keys        200000       The number of keys.
+#   size        1024         The size of a value in bytes.
+#   startkeys   10000000     The number of 100-byte values for `start`.
+#   idlers      5000         The number of idle connections for `idle`.
+#   ESTORAJE    ./estoraje   The executable to measure.
 #
-#   rows         some of "cost three large compact catchup idle start kill hang"
-#   runs         5: of each measurement; the table shows the median
-#   seconds      2: of one run
-#   keys, size   200000 keys with values of 1024 bytes
-#   startkeys    10000000: keys with values of 100 bytes, of the row start
-#   idlers       5000: connections, of the row idle
+# The servers and wrk compete for the same CPUs, so requests per second would
+# measure wrk as much as the server. Most results are therefore ratios to a
+# reference that is measured just before, such as the minimal server in
+# bench/baseline.c.
 #
-# Servers and wrk share the machine's processors and take them from each other,
-# so requests a second say as much of wrk as of the server, and all times are
-# compared with others of the same minutes:
+#   Row          Measurement
+#   cost         CPU time per GET and PUT on a standalone node, relative to the
+#                baseline.
+#   replicated   CPU time per PUT, summed over three nodes, relative to the
+#                baseline. etcd is excluded because requests do not involve it.
+#   large        The same ratios for 16 MB values, transferred one at a time.
+#                The throughput is also shown; it depends on the machine.
+#   compact      p99 GET latency during compaction, relative to normal.
+#   catchup      p99 GET latency on two nodes while the third catches up from an
+#                empty directory, relative to normal.
+#   idle         GET throughput with many idle connections, relative to normal.
+#   start        Memory per key, and the time a node takes to become ready when
+#                its logs are in the page cache.
+#   kill, pause  The slowest GET and PUT on two nodes when the third receives
+#                SIGKILL or SIGSTOP.
 #
-#   cost     CPU time of a request at one node, in that of the floor, which does
-#            the same bytes just before (bench/floor.c says what it leaves out)
-#   three    likewise for a PUT at three nodes, all of them together; etcd's is
-#            not in it, since no request goes there
-#   large    likewise for values of 16 MB, one after the other; the MB/s beside
-#            it are compared with nothing, and say as much of the machine
-#   compact  p99 of GET while logs are compacted, in that just before
-#   catchup  p99 of GET through two nodes while the third, which is back with an
-#            empty directory, gets all it should have, in that just before
-#   idle     GETs a second beside idle connections, in those without
-#   start    memory that a node needs for a key, and the time from its start
-#            until it is ready, with the logs in the page cache
-#   kill     how long a client of the other two waits at most for a GET and for
-#   hang     a PUT when one node of three gets SIGKILL, or SIGSTOP
-#
-# With these settings that takes ten minutes, and 6 GB of disk. Linux only, for
-# /proc.
+# With the default settings, a full run takes about ten minutes and needs 6 GB
+# of disk space. The script requires Linux, because it reads /proc.
 set -u
 export LC_ALL=C
 cd "$(dirname "$0")/.." || exit 2
-: "${rows:=cost three large compact catchup idle start kill hang}"
-: "${runs:=5}" "${seconds:=2}" "${keys:=200000}" "${size:=1024}"
-: "${startkeys:=10000000}" "${idlers:=5000}"
-ulimit -n "$(ulimit -Hn)"
 
-declare -A pid # by the name of a process
+ALL_ROWS="cost replicated large compact catchup idle start kill pause"
+: "${rows:=$ALL_ROWS}" "${runs:=5}" "${seconds:=2}"
+: "${keys:=200000}" "${size:=1024}" "${startkeys:=10000000}" "${idlers:=5000}"
+: "${ESTORAJE:=./estoraje}"
 
-fail() { # TEXT [LOG]
+# Servers are identified by number. 1, 2 and 3 are the nodes of a cluster.
+STANDALONE=4
+BASELINE=5
+
+# The ports depend on the process ID, so that two benchmarks do not collide.
+BASE_PORT=$((10000 + $$ % 60 * 30))
+
+WAIT_TIMEOUT_SECONDS=120
+UNTIL_INTERRUPTED=3600 # A duration in seconds that no measurement reaches.
+LARGE_VALUE_MB=16
+LARGE_VALUE_COUNT=16
+LARGE_READS_PER_VALUE=8
+
+declare -A pids # The background processes, by server number or load name.
+
+# ---- Utilities.
+
+# fail MESSAGE [LOG_FILE]
+fail() {
     echo "bench.sh: $1" >&2
-    [ -z "${2-}" ] || tail -n 5 "$2" >&2
+    if [ $# -gt 1 ]; then
+        tail -n 5 "$2" >&2
+    fi
     exit 1
 }
 
-# What an expression of awk's comes to; the median of NUMBER...
-calculate() { awk "BEGIN { print ($*) }"; }
-median() { printf '%s\n' "$@" | sort -g | sed -n "$((($# + 1) / 2))p"; }
-
-# A line of the table, with the median. HOW is "at most" or "at least".
-say() { # WHAT HOW TARGET NUMBER...
-    local value verdict=missed than='<='
-    value=$(median "${@:4}")
-    [ "$2" = 'at most' ] || than='>='
-    [ "$(calculate "$value $than $3")" = 0 ] || verdict=reached
-    printf '%-50s %8.2f   %-8s %5s  %s\n' "$1" "$value" "$2" "$3" $verdict
+# calculate AWK_EXPRESSION
+calculate() {
+    awk "BEGIN { print ($1) }"
 }
 
-# --- processes --------------------------------------------------------------
-# Node N serves on port $base + N; n4 is one that is alone, the others have an
-# etcd beside each, and the floor is in the place of a fifth one.
-
-base=$((10000 + $$ % 60 * 30))
-cluster=n1=http://127.0.0.1:$((base + 22)),n2=http://127.0.0.1:$((base + 24))
-cluster=$cluster,n3=http://127.0.0.1:$((base + 26))
-
-start() { # N [FLAG...]
-    local flags=("${@:2}")
-    [ "$1" = 4 ] || flags=(-initialCluster "$cluster")
-    ./estoraje -name "n$1" -port $((base + $1)) -peerPort $((base + 10 + $1)) \
-        -dataPath "$dir/n$1" "${flags[@]}" >"$dir/n$1.log" 2>&1 &
-    pid[n$1]=$!
+# median NUMBER...
+median() {
+    printf '%s\n' "$@" | sort -g | sed -n "$((($# + 1) / 2))p"
 }
 
-# Waits until COMMAND succeeds.
-await() {
-    local end=$((SECONDS + 120))
+# wait_for COMMAND...
+wait_for() {
+    local deadline=$((SECONDS + WAIT_TIMEOUT_SECONDS))
     until "$@"; do
-        ((SECONDS < end)) || fail "two minutes were not enough: $*"
-        sleep 0.1 # each look takes time from what is measured
+        ((SECONDS < deadline)) ||
+            fail "timed out after $WAIT_TIMEOUT_SECONDS s waiting for: $*"
+        sleep 0.1 # Polling more often would disturb the measurement.
     done
 }
 
-ready() { # N...
-    local n
-    for n; do
-        await is_ready "$n"
-    done
+# report LABEL '<='|'>=' TARGET SAMPLE...
+# Print one line of the table, which compares the median sample to the target.
+report() {
+    local label=$1 operator=$2 target=$3 value verdict=missed
+    value=$(median "${@:4}")
+    if [ "$(calculate "$value $operator $target")" = 1 ]; then
+        verdict=met
+    fi
+    printf '%-54s %8.2f   %s %-4s %s\n' \
+        "$label" "$value" "$operator" "$target" $verdict
 }
+
+# ---- Servers.
+
+client_port() { echo $((BASE_PORT + $1)); }
+peer_port() { echo $((BASE_PORT + 10 + $1)); }
+etcd_peer_url() { echo "http://127.0.0.1:$((BASE_PORT + 20 + 2 * $1))"; }
+url() { echo "http://127.0.0.1:$(client_port "$1")"; }
+
+# Ignore the user's .curlrc and proxy settings.
+CURL=(curl -q --silent --noproxy '*')
+
+# start_node NODE [FLAG...]
+start_node() {
+    "$ESTORAJE" -name "n$1" -dataPath "$dir/n$1" -port "$(client_port "$1")" \
+        -peerPort "$(peer_port "$1")" "${@:2}" >"$dir/n$1.log" 2>&1 &
+    pids[$1]=$!
+}
+
+# start_cluster_node NODE
+start_cluster_node() {
+    start_node "$1" -initialCluster \
+        "n1=$(etcd_peer_url 1),n2=$(etcd_peer_url 2),n3=$(etcd_peer_url 3)"
+}
+
+# is_ready NODE
 is_ready() {
-    kill -0 "${pid[n$1]}" || fail "n$1 has ended" "$dir/n$1.log"
-    curl -sf -o "$dir/body" "127.0.0.1:$((base + $1))/_ready"
+    kill -0 "${pids[$1]}" || fail "n$1 exited unexpectedly" "$dir/n$1.log"
+    "${CURL[@]}" --fail -o /dev/null "$(url "$1")/_ready"
 }
 
-# Ends a process, a node by handing over what it leads.
-end() { # NAME [SIGNAL]
-    kill "-${2:-TERM}" "${pid[$1]}"
-    wait "${pid[$1]}" 2>/dev/null
-    unset "pid[$1]"
+# has_caught_up NODE
+has_caught_up() {
+    is_ready "$1" &&
+        "${CURL[@]}" "$(url "$1")/_cluster_status" | grep -q '"moving":0,'
 }
 
-clean() {
+# stop_process NAME [SIGNAL]
+stop_process() {
+    kill "-${2:-TERM}" "${pids[$1]}"
+    wait "${pids[$1]}" 2>/dev/null
+    unset "pids[$1]"
+}
+
+# fill NODE KEYS VALUE_BYTES
+# Write the first KEYS keys. Then wait until they are on disk, so that
+# writeback does not slow down the next measurement.
+fill() {
+    wrk -t1 -c16 -d${UNTIL_INTERRUPTED}s -s bench/load.lua "$(url "$1")" \
+        -- fill "$2" "$3" >/dev/null
+    sync
+}
+
+# start_standalone KEYS VALUE_BYTES [FLAG...]
+start_standalone() {
+    start_node $STANDALONE "${@:3}"
+    wait_for is_ready $STANDALONE
+    fill $STANDALONE "$1" "$2"
+}
+
+# start_cluster KEYS VALUE_BYTES
+start_cluster() {
+    local node
+    for node in 1 2 3; do
+        start_cluster_node $node
+    done
+    for node in 1 2 3; do
+        wait_for is_ready $node
+    done
+    fill 1 "$1" "$2"
+}
+
+# start_baseline KEYS VALUE_BYTES
+start_baseline() {
+    mkdir -p build
+    "${CC:-cc}" -O2 -std=c11 -D_POSIX_C_SOURCE=200809L -o build/baseline \
+        bench/baseline.c || exit 1
+    build/baseline "$(client_port $BASELINE)" "$dir" "$1" "$2" &
+    pids[$BASELINE]=$!
+    wait_for "${CURL[@]}" -o /dev/null "$(url $BASELINE)/key"
+}
+
+# ---- Load.
+
+# start_load NAME get|put SERVER...
+# Start wrk in the background with one thread per server. The caller can
+# override $connections (per server), $duration (in seconds) and $delay_ms (the
+# time that a connection waits before each request).
+start_load() {
+    local name=$1 mode=$2 server ports=()
+    shift 2
+    for server in "$@"; do
+        ports+=("$(client_port "$server")")
+    done
+    DELAY_MS=$delay_ms wrk -t$# -c$((connections * $#)) -d"${duration}s" \
+        --timeout 1m -s bench/load.lua "$(url "$1")" \
+        -- "$mode" "$keys" "$size" "${ports[@]}" >"$dir/$name.out" &
+    pids[$name]=$!
+}
+connections=64
+duration=$seconds
+delay_ms=
+
+# finish_load NAME
+# Wait for wrk to exit, and set $requests, $p99_us, $max_us and $errors.
+finish_load() {
+    wait "${pids[$1]}"
+    unset "pids[$1]"
+    read -r _ requests p99_us max_us errors < <(grep '^result' "$dir/$1.out")
+}
+
+expect_no_errors() {
+    [ "$errors" = 0 ] || fail "$errors requests failed"
+}
+
+# run_load get|put SERVER...
+# Run wrk for $seconds and set the same variables as finish_load.
+run_load() {
+    start_load load "$@"
+    finish_load load
+    expect_no_errors
+}
+
+# run_large_transfers get|put SERVER...
+# Write or read the large values of run number $run through the first server.
+# Set $requests and $mb_per_second.
+run_large_transfers() {
+    local mode=$1 server=$2 urls options=() started_at=$EPOCHREALTIME
+    urls="$(url "$server")/$run-[10-$((10 + LARGE_VALUE_COUNT - 1))]"
+    requests=$LARGE_VALUE_COUNT
+    if [ "$mode" = put ]; then
+        options=(-H Expect: -T "$dir/large-value")
+    else
+        # curl does not send the fragment, so this repeats each request.
+        urls+="#[1-$LARGE_READS_PER_VALUE]"
+        requests=$((requests * LARGE_READS_PER_VALUE))
+    fi
+
+    # Pin the server and the client to different CPUs. If they happened to run
+    # on the same CPU, the data would stay in its cache and cost half as much.
+    taskset --all-tasks --cpu-list --pid 1 "${pids[$server]}" >/dev/null
+    taskset --cpu-list 0 "${CURL[@]}" --show-error --fail --fail-early \
+        "${options[@]}" "$urls" >/dev/null || fail "a large transfer failed"
+    mb_per_second=$(calculate \
+        "$requests * $LARGE_VALUE_MB / ($EPOCHREALTIME - $started_at)")
+}
+
+# ---- Measurements.
+
+# cpu_time_ns SERVER...
+# Print the total CPU time that all threads of these servers have used.
+cpu_time_ns() {
+    local server files=()
+    for server in "$@"; do
+        files+=("/proc/${pids[$server]}/task"/*/schedstat)
+    done
+    awk '{ sum += $1 } END { printf "%.0f", sum }' "${files[@]}"
+}
+
+# measure_cpu LOAD_FUNCTION get|put SERVER...
+# Run the load and set $ns_per_request.
+measure_cpu() {
+    local servers=("${@:3}") before after
+    before=$(cpu_time_ns "${servers[@]}") ||
+        fail "one of the servers ${servers[*]} is not running"
+    "$@"
+    sleep 1 # Include the periodic sync that follows the last request.
+    after=$(cpu_time_ns "${servers[@]}")
+    ns_per_request=$(calculate "($after - $before) / $requests")
+}
+
+# compare_cpu LABEL TARGET LOAD_FUNCTION get|put NODE...
+# Alternate between the baseline and the nodes, and report the ratio of their
+# CPU times.
+compare_cpu() {
+    local label=$1 target=$2 load_function=$3 mode=$4 nodes=("${@:5}")
+    local run baseline_ns mb_per_second='' ratios=() throughputs=()
+    for ((run = 0; run < runs; run++)); do
+        measure_cpu "$load_function" "$mode" $BASELINE
+        baseline_ns=$ns_per_request
+        measure_cpu "$load_function" "$mode" "${nodes[@]}"
+        ratios+=("$(calculate "$ns_per_request / $baseline_ns")")
+        throughputs+=("$mb_per_second")
+    done
+    report "$label" '<=' "$target" "${ratios[@]}"
+    if [ -n "$mb_per_second" ]; then
+        printf '%-54s %8.0f\n' "    Throughput of one client (MB/s)" \
+            "$(median "${throughputs[@]}")"
+    fi
+}
+
+# measure_gets_until CONDITION NODE...
+# Send GETs until the command CONDITION succeeds, and set $p99_us.
+measure_gets_until() {
+    duration=$UNTIL_INTERRUPTED start_load load get "${@:2}"
+    # shellcheck disable=SC2086 # The condition may have arguments.
+    wait_for $1
+    kill -INT "${pids[load]}"
+    finish_load load
+    expect_no_errors
+}
+
+# ---- Rows.
+
+row_cost() {
+    start_baseline "$keys" "$size"
+    start_standalone "$keys" "$size"
+    compare_cpu "CPU per GET (x baseline)" 1.2 run_load get $STANDALONE
+    compare_cpu "CPU per PUT (x baseline)" 1.4 run_load put $STANDALONE
+}
+
+row_replicated() {
+    start_baseline "$keys" "$size"
+    start_cluster "$keys" "$size"
+    compare_cpu "CPU per PUT, sum of 3 nodes (x baseline)" 3.5 \
+        run_load put 1 2 3
+}
+
+row_large() {
+    local value_bytes=$((LARGE_VALUE_MB * 1000000))
+    start_baseline $LARGE_VALUE_COUNT $value_bytes
+    start_standalone 1 "$size"
+    start_cluster 1 "$size"
+    head -c $value_bytes /dev/zero >"$dir/large-value"
+    compare_cpu "CPU per 16 MB PUT (x baseline)" 2 \
+        run_large_transfers put $STANDALONE
+    compare_cpu "CPU per 16 MB GET (x baseline)" 3 \
+        run_large_transfers get $STANDALONE
+    compare_cpu "CPU per 16 MB PUT, sum of 3 nodes (x baseline)" 10 \
+        run_large_transfers put 1 2 3
+}
+
+is_compacting() {
+    compgen -G "$dir/n$STANDALONE/*.new" >/dev/null
+}
+
+has_finished_compacting() {
+    ! is_compacting
+}
+
+# Compaction starts when more than half of a log is garbage. Overwriting 90% of
+# the keys stays below that threshold, and overwriting another 20% crosses it.
+# We use one partition because small logs are compacted too quickly to observe.
+row_compact() {
+    local run normal_p99_us ratios=()
+    for ((run = 0; run < runs; run++)); do
+        start_standalone "$keys" "$size" -partitions 1
+        fill $STANDALONE $((keys * 90 / 100)) "$size"
+        run_load get $STANDALONE
+        normal_p99_us=$p99_us
+
+        fill $STANDALONE $((keys * 20 / 100)) "$size"
+        wait_for is_compacting
+        measure_gets_until has_finished_compacting $STANDALONE
+        ratios+=("$(calculate "$p99_us / $normal_p99_us")")
+
+        stop_process $STANDALONE
+        rm -r "$dir/n$STANDALONE"
+    done
+    report "GET p99 during compaction (x normal)" '<=' 2 "${ratios[@]}"
+}
+
+row_catchup() {
+    local run normal_p99_us ratios=()
+    start_cluster "$keys" "$size"
+    for ((run = 0; run < runs; run++)); do
+        run_load get 1 2
+        normal_p99_us=$p99_us
+
+        # Delete the node's data, but keep that of its etcd sidecar.
+        stop_process 3
+        rm "$dir/n3/"*.log "$dir/n3/node" "$dir/n3/view"
+        start_cluster_node 3
+        measure_gets_until "has_caught_up 3" 1 2
+        ratios+=("$(calculate "$p99_us / $normal_p99_us")")
+    done
+    report "GET p99 while a node catches up (x normal)" '<=' 2 "${ratios[@]}"
+}
+
+has_all_idle_connections() {
+    local count
+    count=$("${CURL[@]}" "$(url $STANDALONE)/_metrics" |
+        sed -n 's/^estoraje_connections //p')
+    [ "$count" -ge "$idlers" ]
+}
+
+row_idle() {
+    local run normal_requests ratios=()
+    start_standalone "$keys" "$size"
+    for ((run = 0; run < runs; run++)); do
+        run_load get $STANDALONE
+        normal_requests=$requests
+
+        connections=$idlers duration=$UNTIL_INTERRUPTED \
+            delay_ms=$((UNTIL_INTERRUPTED * 1000)) \
+            start_load idle get $STANDALONE
+        wait_for has_all_idle_connections
+        run_load get $STANDALONE
+        ratios+=("$(calculate "$requests / $normal_requests")")
+        stop_process idle INT
+    done
+    report "GET throughput with $idlers idle connections (x normal)" '>=' 0.5 \
+        "${ratios[@]}"
+}
+
+# memory_bytes NODE
+memory_bytes() {
+    awk '$1 == "RssAnon:" { printf "%.0f", $2 * 1024 }' \
+        "/proc/${pids[$1]}/status"
+}
+
+row_start() {
+    local value_bytes=100 warmup_keys=2000 run before after started_at times=()
+
+    # The first few keys allocate memory that does not grow with the key count.
+    start_standalone $warmup_keys $value_bytes
+    before=$(memory_bytes $STANDALONE)
+    fill $STANDALONE "$startkeys" $value_bytes
+    after=$(memory_bytes $STANDALONE)
+    report "Memory per key with $startkeys keys (bytes)" '<=' 32 \
+        "$(calculate "($after - $before) / $startkeys")"
+
+    for ((run = 0; run < runs; run++)); do
+        stop_process $STANDALONE
+        cat "$dir/n$STANDALONE"/*.log >/dev/null # Warm the page cache.
+        started_at=$EPOCHREALTIME
+        start_node $STANDALONE
+        wait_for is_ready $STANDALONE
+        times+=("$(calculate "$EPOCHREALTIME - $started_at")")
+    done
+    report "Restart time with $startkeys keys (s)" '<=' 4 "${times[@]}"
+}
+
+# measure_failure DESCRIPTION TARGET COMMAND...
+# Report the slowest requests on nodes 1 and 2 when COMMAND disables node 3.
+measure_failure() {
+    local description=$1 target=$2 run get_times=() put_times=()
+    local connections=8 duration=5 delay_ms=5
+    start_cluster "$keys" "$size"
+    for ((run = 0; run < runs; run++)); do
+        start_load gets get 1
+        start_load puts put 2
+        sleep 1 # Let the load reach a steady state.
+        "${@:3}"
+
+        finish_load gets
+        get_times+=("$(calculate "$max_us / 1e6")")
+        finish_load puts
+        put_times+=("$(calculate "$max_us / 1e6")")
+
+        if [ -n "${pids[3]-}" ]; then
+            stop_process 3 KILL
+        fi
+        start_cluster_node 3
+        wait_for has_caught_up 3
+    done
+    report "Slowest GET when $description (s)" '<=' "$target" "${get_times[@]}"
+    report "Slowest PUT when $description (s)" '<=' "$target" "${put_times[@]}"
+}
+
+# pause_process NAME
+pause_process() {
+    kill -STOP "${pids[$1]}"
+}
+
+row_kill() {
+    measure_failure "a node is killed" 2 stop_process 3 KILL
+}
+
+row_pause() {
+    measure_failure "a node is paused" 3 pause_process 3
+}
+
+# ---- Main program.
+
+clean_up() {
     trap '' INT TERM HUP
-    [ ${#pid[@]} = 0 ] || kill -9 "${pid[@]}" 2>/dev/null
+    if [ ${#pids[@]} -gt 0 ]; then
+        kill -KILL "${pids[@]}" 2>/dev/null
+    fi
     wait
-    until rm -rf "$dir"; do # an etcd may still be ending
+    # An etcd sidecar may write files for a moment after its node has died.
+    until rm -rf "$dir"; do
         sleep 0.1
     done
 }
 
-# The CPU time that nodes had so far, in nanoseconds.
-spent() { # N...
-    local n threads=()
-    for n; do
-        threads+=("/proc/${pid[n$n]}/task"/*/schedstat)
-    done
-    awk '{ sum += $1 } END { printf "%.0f", sum }' "${threads[@]}"
+print_heading() {
+    local cpu_model
+    cpu_model=$(sed -n 's/^model name[^:]*: //p' /proc/cpuinfo | head -n 1)
+    echo "Machine: $(nproc) x $cpu_model"
+    echo "Settings: median of $runs runs of $seconds s," \
+        "$keys keys, $size-byte values"
+    printf '%-54s %8s   %s\n' '' Result Target
 }
-
-# Starts one node, or three, and fills them with so many keys.
-alone() { # [KEYS [SIZE [FLAG...]]]
-    start 4 "${@:3}"
-    ready 4
-    fill 4 "${1:-$keys}" "${2:-$size}"
-}
-three() {
-    start 1
-    start 2
-    start 3
-    ready 1 2 3
-    fill 1 "$keys" "$size"
-}
-
-# Stores the first KEYS keys anew, and waits until they are on the disk: else
-# what is measured next would be slowed down by that.
-fill() { # N KEYS SIZE
-    wrk -t1 -c16 -d1h -s bench/load.lua "http://127.0.0.1:$((base + $1))" \
-        -- fill "$2" "$3" >"$dir/body"
-    sync
-}
-
-# --- measuring --------------------------------------------------------------
-
-# ask WHAT N...: in the background, at these nodes, which get a thread of wrk
-# and $clients connections each. With $pause each connection waits so many
-# milliseconds before it asks.
-ask() {
-    local what=$1 n ports=()
-    shift
-    for n; do
-        ports+=($((base + n)))
-    done
-    PAUSE=${pause-} wrk -t$# -c$((${clients:-64} * $#)) \
-        -d"${during:-$seconds}s" --timeout 1m -s bench/load.lua \
-        "http://127.0.0.1:${ports[0]}" -- "$what" "$keys" "$size" \
-        "${ports[@]}" >"$dir/$what" &
-    pid[$what]=$!
-}
-
-# Sets requests, p99, longest and failed to what WHAT found.
-answered() { # WHAT
-    wait "${pid[$1]}"
-    unset "pid[$1]"
-    read -r _ requests p99 longest failed < <(grep '^result' "$dir/$1")
-}
-
-# Does that, and waits for what it finds.
-measure() { # WHAT N...
-    ask "$@"
-    answered "$1"
-    [ "$failed" = 0 ] || fail "$failed requests failed"
-}
-
-# One client stores 16 new values of 16 MB at the first node, or reads each of
-# them eight times. Both have a processor of their own: when they meet on one,
-# what they hand over is still in its cache, and costs half as much.
-transfer() { # WHAT N...
-    local url="127.0.0.1:$((base + $2))/$run-[10-25]" began=$EPOCHREALTIME
-    local flags=(-H Expect: -T "$dir/value")
-    requests=16
-    [ "$1" = put ] || flags=() requests=128 url+='#[1-8]'
-    taskset -acp 1 "${pid[n$2]}" >"$dir/body"
-    taskset -c 0 curl -sSf --fail-early "${flags[@]}" "$url" >/dev/null ||
-        fail "a transfer failed"
-    [ "$2" = 5 ] ||
-        rates+=("$(calculate "$requests * 16 / ($EPOCHREALTIME - $began)")")
-}
-
-# Sets $ns to the CPU time at nodes N... of a request that COMMAND makes. What
-# is synced in the second after the last one belongs to them.
-cost() { # COMMAND WHAT N...
-    local before
-    before=$(spent "${@:3}") || fail "not all are running: ${*:3}"
-    "$@"
-    sleep 1
-    ns=$(calculate "($(spent "${@:3}") - $before) / $requests")
-}
-
-# Says what that is, to the floor's, which does the same just before.
-compare() { # WORDS TARGET COMMAND WHAT N...
-    local run floor ratios=() rates=()
-    for ((run = 0; run < runs; run++)); do
-        cost "$3" "$4" 5
-        floor=$ns
-        cost "${@:3}"
-        ratios+=("$(calculate "$ns / $floor")")
-    done
-    say "$1" 'at most' "$2" "${ratios[@]}"
-    [ ${#rates[@]} = 0 ] ||
-        printf '%-50s %8.0f\n' "    MB/s that one client gets" \
-            "$(median "${rates[@]}")"
-}
-
-# Appends to $ratios the p99 of GET at nodes N... until COMMAND succeeds, in
-# that which was measured before.
-slower() { # BEFORE COMMAND N...
-    during=3600 ask get "${@:3}"
-    await "$2"
-    kill -INT "${pid[get]}"
-    answered get
-    [ "$failed" = 0 ] || fail "$failed requests failed"
-    ratios+=("$(calculate "$p99 / $1")")
-}
-
-# --- rows -------------------------------------------------------------------
-
-floor_start() {
-    mkdir -p build
-    "${CC:-cc}" -O2 -std=c11 -D_POSIX_C_SOURCE=200809L -o build/floor \
-        bench/floor.c || exit 1
-    build/floor $((base + 5)) "$dir" "$keys" "$size" &
-    pid[n5]=$!
-    await curl -s -o "$dir/body" 127.0.0.1:$((base + 5))/key
-}
-
-row_cost() {
-    floor_start
-    alone
-    compare "CPU time of a GET, to the floor's" 1.2 measure get 4
-    compare "CPU time of a PUT, to the floor's" 1.4 measure put 4
-}
-
-row_three() {
-    floor_start
-    three
-    compare "likewise of a PUT at three nodes, all together" 3.5 \
-        measure put 1 2 3
-}
-
-row_large() {
-    keys=16 size=16000000 floor_start
-    keys=1 alone
-    keys=1 three
-    head -c 16000000 /dev/zero >"$dir/value"
-    compare "CPU time of storing 16 MB, to the floor's" 2 transfer put 4
-    compare "likewise of reading it" 3 transfer get 4
-    compare "likewise of storing at three nodes, all together" 10 \
-        transfer put 1 2 3
-}
-
-# A log is compacted when more than half of it is dead. So nine keys of ten are
-# written again, which is not enough, and then two of ten once more. There is
-# one log only, since a small one is compacted before anybody can look.
-row_compact() {
-    local run before ratios=()
-    for ((run = 0; run < runs; run++)); do
-        alone "$keys" "$size" -partitions 1
-        fill 4 $((keys * 9 / 10)) "$size"
-        measure get 4
-        before=$p99
-        fill 4 $((keys * 2 / 10)) "$size"
-        await compacting
-        slower "$before" compacted 4
-        end n4
-        rm -r "$dir/n4"
-    done
-    say "p99 of GET while logs are compacted, to before" 'at most' 2 \
-        "${ratios[@]}"
-}
-compacting() { compgen -G "$dir/n4/*.new" >"$dir/body"; }
-compacted() { ! compacting; }
-
-row_catchup() {
-    local run before ratios=()
-    three
-    for ((run = 0; run < runs; run++)); do
-        measure get 1 2
-        before=$p99
-        end n3
-        rm "$dir/n3/"*.log "$dir/n3/node" "$dir/n3/view" # its etcd stays
-        start 3
-        slower "$before" caught_up 1 2
-    done
-    say "p99 of GET while a node catches up, to before" 'at most' 2 \
-        "${ratios[@]}"
-}
-caught_up() {
-    curl -sf -o "$dir/body" 127.0.0.1:$((base + 3))/_ready &&
-        curl -s 127.0.0.1:$((base + 3))/_cluster_status | grep -q '"moving":0,'
-}
-
-row_idle() {
-    local run before ratios=()
-    alone
-    for ((run = 0; run < runs; run++)); do
-        measure get 4
-        before=$requests
-        pause=1000000 clients=$idlers during=3600 ask idle 4
-        await connected
-        measure get 4
-        ratios+=("$(calculate "$requests / $before")")
-        end idle INT
-    done
-    say "GETs a second beside $idlers idle connections" 'at least' 0.5 \
-        "${ratios[@]}"
-}
-
-connected() {
-    [ "$(curl -s 127.0.0.1:$((base + 4))/_metrics |
-        sed -n 's/^estoraje_connections //p')" -ge "$idlers" ]
-}
-
-row_start() {
-    local run before took=()
-    alone 2000 100
-    before=$(memory)
-    fill 4 "$startkeys" 100
-    say "bytes of memory for a key, of $startkeys" 'at most' 32 \
-        "$(calculate "($(memory) - $before) * 1024 / $startkeys")"
-    for ((run = 0; run < runs; run++)); do
-        end n4
-        cat "$dir"/n4/*.log >/dev/null
-        before=$EPOCHREALTIME
-        start 4
-        ready 4
-        took+=("$(calculate "$EPOCHREALTIME - $before")")
-    done
-    say "seconds until it is ready again" 'at most' 4 "${took[@]}"
-}
-memory() { awk '$1 == "RssAnon:" { print $2 }' "/proc/${pid[n4]}/status"; }
-
-row_kill() { lose KILL "is killed" 2; }
-row_hang() { lose STOP "hangs" 3; }
-lose() { # SIGNAL WORDS TARGET
-    local run what get=() put=()
-    three
-    for ((run = 0; run < runs; run++)); do
-        during=5 clients=8 pause=5 ask get 1
-        during=5 clients=8 pause=5 ask put 2
-        sleep 1
-        [ "$1" = KILL ] || kill -"$1" "${pid[n3]}"
-        [ "$1" = STOP ] || end n3 "$1"
-        for what in get put; do
-            answered $what
-            declare -n waits=$what
-            waits+=("$(calculate "$longest / 1e6")")
-        done
-        [ "$1" = KILL ] || end n3 KILL
-        start 3
-        await caught_up
-    done
-    say "seconds that a GET waits when a node $2" 'at most' "$3" "${get[@]}"
-    say "seconds that a PUT waits when a node $2" 'at most' "$3" "${put[@]}"
-}
-
-# --- all of it --------------------------------------------------------------
 
 for row in $rows; do
-    declare -F "row_$row" >/dev/null || fail "$row: no such row"
+    declare -F "row_$row" >/dev/null ||
+        fail "there is no row named '$row'; the rows are: $ALL_ROWS"
 done
+command -v "$ESTORAJE" >/dev/null || fail "$ESTORAJE is not an executable file"
+
+ulimit -n "$(ulimit -Hn)"
 dir=$(mktemp -d "${TMPDIR:-/tmp}/estoraje-bench.XXXXXX") || exit 1
-trap clean EXIT
+trap clean_up EXIT
 trap 'exit 130' INT TERM HUP
-echo "$(nproc) x $(sed -n 's/^model name[^:]*: //p' /proc/cpuinfo | sed 1q)," \
-    "$runs runs of $seconds s, $keys keys of $size bytes"
-printf '%-50s %8s   %s\n' '' measured target
+
+print_heading
 for row in $rows; do
     "row_$row"
-    for name in "${!pid[@]}"; do
-        end "$name"
+    for name in "${!pids[@]}"; do
+        stop_process "$name"
     done
     rm -rf "${dir:?}"/*
 done
