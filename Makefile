@@ -109,13 +109,17 @@ puzzle: need-test ## finds you an error in the program to look for; also: new, h
 
 new hint: puzzle ; @:
 
-drills: estoraje need-drills ## what the README promises, tried; names="..." tries some
-	@test/drills.sh $(names)
+# ---------------------------------------------------------------------------
+# Scenarios, the tour and the benchmark, which use the optimized build
+# ---------------------------------------------------------------------------
 
-tour: need-cluster estoraje ## three minutes in a terminal: a cluster at work, explained
-	@test/drills.sh -one tour
+scenarios: need-scenarios estoraje ## Test failures and operations on a real cluster (names="...")
+	@test/tools/scenarios.sh $(names)
 
-bench: estoraje need-bench ## how fast it is; rows="..." measures some
+tour: need-cluster estoraje ## Watch a cluster at work, with explanations (three minutes)
+	@test/scenarios/tour.sh
+
+bench: need-bench estoraje ## Run the benchmarks (rows="..."; see bench/bench.sh)
 	@bench/bench.sh
 
 # ---------------------------------------------------------------------------
@@ -160,7 +164,7 @@ CLUSTER = $(firstword $(CC)):gcc stdio.h:libc6-dev etcd:etcd-server curl:curl
 
 need-cluster: ; @test/tools/need.sh $(CLUSTER)
 need-test: ; @test/tools/need.sh $(CLUSTER) cmocka.h:libcmocka-dev
-need-drills: ; @test/tools/need.sh $(CLUSTER) etcdctl:etcd-client
+need-scenarios: ; @test/tools/need.sh $(CLUSTER) etcdctl:etcd-client
 need-bench: ; @test/tools/need.sh $(CLUSTER) wrk:wrk
 need-check: need-test
 	@test/tools/need.sh gcc:gcc clang:clang musl-gcc:musl-tools \
@@ -172,7 +176,9 @@ clean: ## Delete everything that was built
 help: ## Print this list
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1	\2/p' Makefile | expand -t 22
 
-.PHONY: start run restart status stop clear test plants puzzle new hint drills tour bench check $(CHECKS) \
-    check-size need-cluster need-test need-drills need-bench need-check clean help
+.PHONY: start run restart status stop clear
+.PHONY: test plants puzzle new hint
+.PHONY: scenarios tour bench check $(CHECKS) check-size clean help
+.PHONY: need-cluster need-test need-scenarios need-bench need-check
 .DELETE_ON_ERROR:
 .SECONDARY:
