@@ -44,7 +44,7 @@ TESTS   = $(foreach slow,$(SLOWEST),$(filter $(slow),$(TEST_PROGRAMS))) \
     $(filter-out $(SLOWEST),$(TEST_PROGRAMS))
 RESULTS = $(TESTS:%=build/test/%.result)
 
-test: need-test ## Run all tests (make test-NAME runs one program)
+test: need-proc need-test ## Run all tests (make test-NAME runs one program)
 	@mkdir -p build/test
 	@rm -f $(RESULTS)
 	@$(MAKE) --no-print-directory -k -j2 $(TESTS:%=pass-%); \
@@ -55,8 +55,14 @@ pass-%: build/test/% build/asan/estoraje
 	@test/lib/report.sh run $< env $(RUN)
 
 # Run one program and show its output. ONLY=pattern selects tests by name.
-test-%: build/test/% build/asan/estoraje need-test
+test-%: build/test/% build/asan/estoraje need-test need-proc
 	@$(RUN)
+
+# The sanitizers and the harness both read /proc, which a new chroot lacks.
+need-proc:
+	@test -d /proc/self || \
+	    { echo 'The tests need /proc. Run: mount -t proc proc /proc'; exit 1; }
+.PHONY: need-proc
 
 RUN = ESTORAJE=$(CURDIR)/build/asan/estoraje \
     LSAN_OPTIONS=suppressions=$(CURDIR)/test/lib/lsan.supp:print_suppressions=0 \
