@@ -183,6 +183,19 @@ static inline bool server_sees_stable_cluster(const struct server *s,
     return is_stable;
 }
 
+/* Wait until GET `target` returns `status` with a body that contains `text`. */
+static inline void server_wait_response(const struct server *s,
+                                        const char *target, int status,
+                                        const char *text, long timeout_ms) {
+    struct client c = client_make(s->port);
+
+    wait_until(client_request_text(&c, "GET", target, NULL) == status &&
+                   strstr(c.body, text) != NULL,
+               timeout_ms, "GET %s on %s: expected %d \"%s\", got %d: %s",
+               target, s->name, status, text, c.status, c.body);
+    client_free(&c);
+}
+
 /* Print the last lines of every server's log to standard error. */
 static inline void servers_print_logs(void) {
     for (size_t i = 0; i < server_table.count; i++) {

@@ -1,0 +1,142 @@
+/* Helpers for tests that examine or alter the files of a standalone node. */
+
+#ifndef TEST_STORAGE_H
+#define TEST_STORAGE_H
+
+#include "harness.h"
+
+/* Create a standalone node. With one partition, all of its records are in a
+ * single log file. */
+static inline struct server *standalone_new(const char *name, int partitions) {
+    struct server *node = server_new(name);
+
+    server_add_args(node, "-port 0 -peerPort 0 -partitions %d", partitions);
+    return node;
+}
+
+static inline void standalone_start(struct server *node) {
+    server_start(node);
+    server_wait_ready(node);
+}
+
+/* Wait for the outcome of server_start(). Return true if the node logs that it
+ * is ready, or false if it exits. In that case, check that the exit code is 1
+ * and that the error names the data directory. */
+static inline bool standalone_wait_startup(struct server *node) {
+    long deadline = now_ms() + TIMEOUT_MS;
+
+    while (!server_logged_ready(node)) {
+        int exit_code = process_wait(node->pid, POLL_INTERVAL_MS);
+        if (exit_code >= 0) {
+            char *log = server_log(node);
+
+            node->pid = 0;
+            check(exit_code == 1, "exit code %d: %s", exit_code, log);
+            check(strstr(log, node->dir) != NULL,
+                  "the error does not name the data directory: %s", log);
+            free(log);
+            return false;
+        }
+        check(now_ms() < deadline, "the node neither started nor exited");
+    }
+    return true;
+}
+
+/* Start a node. Return true if it becomes ready, or false if it refuses. */
+static inline bool standalone_try_start(struct server *node) {
+    server_start(node);
+    return standalone_wait_startup(node);
+}
+
+/* ---- Files */
+
+/* Return the path of a partition's log. It is valid until the next call. */
+static inline const char *log_file_path(const struct server *node,
+                                        int partition) {
+    static char path[2 * MAX_PATH];
+
+    snprintf(path, sizeof path, "%s/%03d.log", node->dir, partition);
+    return path;
+}
+
+static inline long log_file_size(const struct server *node, int partition) {
+    return file_size(log_file_path(node, partition));
+}
+
+/* Return the contents of a partition's log. The caller frees the result. */
+static inline char *log_file_read(const struct server *node, int partition,
+                                  size_t *len) {
+    const char *path = log_file_path(node, partition);
+    char *contents = file_read(path, len);
+
+    check(contents != NULL, "cannot read %s", path);
+    return contents;
+}
+
+static inline void log_file_write(const struct server *node, int partition,
+                                  const char *contents, size_t len) {
+    const char *path = log_file_path(node, partition);
+    bool is_written = file_write(path, contents, len);
+
+    check(is_written, "cannot write %s", path);
+}
+
+/* Invert one bit of a file in place, which also works while a node has the file
+ * open. Bit 0 is the least significant one. */
+static inline void file_flip_bit(const char *path, size_t offset, size_t bit) {
+    int fd = open(path, O_RDWR);
+    unsigned char byte;
+
+    check(fd >= 0, "cannot open %s: %s", path, strerror(errno));
+    ssize_t count = pread(fd, &byte, 1, (off_t)offset);
+    check(count == 1, "cannot read byte %zu of %s", offset, path);
+    byte ^= (unsigned char)(1u << bit);
+    count = pwrite(fd, &byte, 1, (off_t)offset);
+    check(count == 1, "cannot write byte %zu of %s", offset, path);
+    close(fd);
+}
+
+/* ---- Requests. Each of these uses a new connection. */
+
+/* Send a request, whose body may be NULL, and check the response's status. */
+static inline void check_request(const struct server *node, const char *method,
+                                 const char *target, const char *body,
+                                 int expected_status) {
+    struct client c = client_make(node->port);
+    int status = client_request_text(&c, method, target, body);
+
+    check(status == expected_status, "%s %s: expected %d, got %d: %.200s",
+          method, target, expected_status, status, c.body);
+    client_free(&c);
+}
+
+static inline void check_value(const struct server *node, const char *target,
+                               const char *expected) {
+    struct client c = client_make(node->port);
+    int status = client_request_text(&c, "GET", target, NULL);
+
+    check(status == 200, "GET %s: %d %.200s", target, status, c.body);
+    check(strcmp(c.body, expected) == 0,
+          "GET %s: expected \"%.200s\", got \"%.200s\"", target, expected,
+          c.body);
+    client_free(&c);
+}
+
+/* Return the target "/key/NUMBER". It is valid until the next call. */
+static inline const char *numbered_key(int number) {
+    static char target[32];
+
+    snprintf(target, sizeof target, "/key/%d", number);
+    return target;
+}
+
+/* Return a string of `len` copies of a character. The caller frees it. */
+static inline char *repeated_char(char character, size_t len) {
+    char *text = realloc_or_abort(NULL, len + 1);
+
+    memset(text, character, len);
+    text[len] = '\0';
+    return text;
+}
+
+#endif
