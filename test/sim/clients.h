@@ -1,0 +1,305 @@
+/*
+ * clients.h - Clients that send HTTP requests and record the history.
+ *
+ * Each client sends one request at a time, on a new connection, to a random
+ * node. There are only a few keys, so that requests often conflict.
+ */
+
+#define CLIENT_PORT        8000
+#define CLIENT_TIMEOUT     (10 * SECOND)
+#define CLIENT_RETRY_DELAY (5 * MS)
+#define CLIENT_MAX_DELAY   (60 * MS) /* Between a response and a request. */
+#define SMALL_BODY_SIZE    21
+#define LARGE_BODY_SIZE    4000 /* Several chunks; see server.h. */
+#define ETAG_LENGTH        16
+#define NO_VALUE           UINT64_MAX /* No client ever writes it. */
+#define FINAL_READ_COUNT   (HOST_COUNT * KEY_COUNT)
+
+struct sim_client {
+    /* The request in flight. */
+    int fd; /* -1 if there is none. */
+    const struct host *host;
+    size_t op_index;
+    uint64_t deadline;
+    char response[16384];
+
+    /* The latest ETag that the client saw for each key, and its value. */
+    char etags[KEY_COUNT][ETAG_LENGTH + 1];
+    uint64_t etag_values[KEY_COUNT];
+};
+
+static struct {
+    struct sim_client clients[CLIENT_COUNT];
+    struct history *history;
+    unsigned final_reads_started;
+    uint64_t final_values[KEY_COUNT]; /* NO_VALUE until the key was read. */
+} workload;
+
+/* The history uses the same times as the trace. */
+static uint64_t workload_time(void) {
+    return sim.now - START_TIME;
+}
+
+/* Connect to a node without delay. Return the file descriptor, or -1 if the
+ * node is not listening. */
+static int workload_connect(const struct host *host) {
+    struct handle *handle = handle_new(HANDLE_SOCKET);
+
+    handle->address = machine_address(host->index, CLIENT_PORT);
+    handle->remote_machine = host->index;
+    handle_finish_connect(handle);
+    if (handle->peer == NULL) {
+        handle_close(handle);
+        return -1;
+    }
+    return handle_to_fd(handle);
+}
+
+/* ---- Values. The body for value 17 is "17,17,17,...", so that a client can
+ * detect a response that mixes the chunks of different values. */
+
+/* Write a body of `size` bytes, followed by a zero byte. */
+static void body_encode(uint64_t value, char *body, size_t size) {
+    body[0] = '\0';
+    for (size_t i = 0; i < size; i += strlen(body + i))
+        snprintf(body + i, size - i + 1, "%" PRIu64 ",", value);
+}
+
+/* Return the value that a body encodes, or NO_VALUE if it is malformed. */
+static uint64_t body_decode(const char *body) {
+    uint64_t value = strtoull(body, NULL, 10);
+    char expected[LARGE_BODY_SIZE + 1];
+
+    if (body[0] == '\0' || strlen(body) > LARGE_BODY_SIZE)
+        return NO_VALUE;
+    body_encode(value, expected, strlen(body));
+    return strcmp(body, expected) == 0 ? value : NO_VALUE;
+}
+
+/* ---- Requests. */
+
+static void sim_client_disconnect(struct sim_client *client) {
+    sys_close(client->fd);
+    client->fd = -1;
+}
+
+/* Write the HTTP request for an operation, and return its length. */
+static size_t sim_client_format(const struct sim_client *client,
+                                const struct history_op *op, size_t body_size,
+                                char *request, size_t capacity) {
+    static const char *const methods[] = {[HISTORY_READ] = "GET",
+                                          [HISTORY_WRITE] = "PUT",
+                                          [HISTORY_DELETE] = "DELETE"};
+    char body[LARGE_BODY_SIZE + 1], precondition[64] = "";
+
+    body_encode(op->value, body, body_size);
+    if (op->conditional && op->expected == 0)
+        snprintf(precondition, sizeof precondition, "If-None-Match: *\r\n");
+    else if (op->conditional)
+        snprintf(precondition, sizeof precondition, "If-Match: \"%s\"\r\n",
+                 client->etags[op->key]);
+    return (size_t)snprintf(
+        request, capacity,
+        "%s /k%u HTTP/1.1\r\nHost: h\r\nContent-Length: %zu\r\n%s\r\n%s",
+        methods[op->kind], op->key, body_size, precondition, body);
+}
+
+/* Send a request. Now and then, disconnect in the middle of the body instead;
+ * such a write must have no effect. */
+static void sim_client_send(struct sim_client *client,
+                            const struct history_op *op) {
+    char request[2 * LARGE_BODY_SIZE];
+    bool is_incomplete = false;
+    size_t body_size = 0;
+
+    if (op->kind == HISTORY_WRITE) {
+        is_incomplete = one_in(30);
+        body_size = one_in(8) ? random_between(SMALL_BODY_SIZE, LARGE_BODY_SIZE)
+                              : SMALL_BODY_SIZE;
+    }
+    size_t size =
+        sim_client_format(client, op, body_size, request, sizeof request);
+    if (is_incomplete)
+        size -= random_between(1, body_size);
+    packet_send(handle_from_fd(client->fd)->peer, PACKET_DATA, request, size);
+    client->op_index = history_begin(workload.history, op);
+
+    if (is_incomplete) {
+        history_end(workload.history, client->op_index, HISTORY_FAILED, 0,
+                    false, workload_time());
+        sim_client_disconnect(client);
+        return;
+    }
+    client->response[0] = '\0';
+    client->deadline = sim.now + CLIENT_TIMEOUT;
+    sim.actor->wake_at = client->deadline;
+}
+
+/* Make about half of the writes and some of the deletes conditional. */
+static void sim_client_choose_precondition(const struct sim_client *client,
+                                           struct history_op *op) {
+    op->expected = one_in(2) ? 0 : client->etag_values[op->key];
+    op->conditional = op->kind != HISTORY_READ && one_in(2);
+    if (op->kind == HISTORY_DELETE && op->expected == 0)
+        op->conditional = false;
+}
+
+/* Choose the next request and the node for it, and send it if possible. */
+static void sim_client_begin(struct sim_client *client) {
+    static const enum history_kind kinds[] = {HISTORY_READ, HISTORY_WRITE,
+                                              HISTORY_DELETE};
+    struct history_op op = {.client = sim.actor->index,
+                            .begin = workload_time()};
+    unsigned host_index = random_index(HOST_COUNT);
+
+    op.key = random_index(KEY_COUNT);
+    op.kind = kinds[random_index(sizeof kinds / sizeof *kinds)];
+    sim.actor->wake_at = sim.now + CLIENT_RETRY_DELAY;
+    if (sim.phase == PHASE_HEALING)
+        return;
+    if (sim.phase == PHASE_FINAL_READS) {
+        if (workload.final_reads_started == FINAL_READ_COUNT)
+            return;
+        op.kind = HISTORY_READ;
+        op.key = workload.final_reads_started % KEY_COUNT;
+        host_index = workload.final_reads_started / KEY_COUNT;
+        workload.final_reads_started++;
+    }
+
+    client->host = &hosts[host_index];
+    client->fd = workload_connect(client->host);
+    if (client->fd < 0)
+        return;
+    if (op.kind == HISTORY_WRITE)
+        op.value = history_count(workload.history) + 1;
+    sim_client_choose_precondition(client, &op);
+    sim_client_send(client, &op);
+}
+
+/* ---- Responses. */
+
+/* Return the status of the response, or 0 if the response is incomplete. */
+static int sim_client_status(const struct sim_client *client) {
+    const char *body = text_after(client->response, "\r\n\r\n");
+    const char *length = text_after(client->response, "Content-Length: ");
+
+    if (body == NULL)
+        return 0;
+    if (length != NULL && strlen(body) < strtoul(length, NULL, 10))
+        return 0;
+    return atoi(client->response + strlen("HTTP/1.1 "));
+}
+
+static enum history_outcome outcome_of_status(int status) {
+    if (status / 100 == 2 || status == 404 || status == 412)
+        return HISTORY_OK;
+    if (status == 503 || status == 507)
+        return HISTORY_FAILED;
+    return HISTORY_UNKNOWN;
+}
+
+/* After convergence, every member must return the same value for a key. */
+static void sim_client_check_final_read(const struct sim_client *client,
+                                        const struct history_op *op,
+                                        int status) {
+    uint64_t *final_value = &workload.final_values[op->key];
+
+    if (op->outcome != HISTORY_OK) {
+        if (!client->host->may_be_removed)
+            run_fail("after convergence, reading key %u from %s failed with "
+                     "status %d",
+                     op->key, client->host->name, status);
+        return;
+    }
+    if (*final_value != NO_VALUE && *final_value != op->value)
+        run_fail("after convergence, key %u has the value %" PRIu64
+                 " on %s but %" PRIu64 " on another node",
+                 op->key, op->value, client->host->name, *final_value);
+    *final_value = op->value;
+}
+
+/* Record the outcome of the request, which may have received no response. */
+static void sim_client_end(struct sim_client *client) {
+    struct history_op *op = history_at(workload.history, client->op_index);
+    const char *etag = text_after(client->response, "ETag: \"");
+    int status = sim_client_status(client);
+    char line[HISTORY_LINE_SIZE];
+    uint64_t value = op->value;
+
+    if (status == 200)
+        value = body_decode(text_after(client->response, "\r\n\r\n"));
+    op->existed = status == 204;
+    history_end(workload.history, client->op_index, outcome_of_status(status),
+                value, status == 412, workload_time());
+    if (op->outcome == HISTORY_OK && etag != NULL) {
+        snprintf(client->etags[op->key], ETAG_LENGTH + 1, "%s", etag);
+        client->etag_values[op->key] = value;
+    }
+    if (is_tracing && (traced_key == ALL_KEYS || traced_key == op->key))
+        trace("key %u via %s: %s", op->key, client->host->name,
+              history_format(workload.history, client->op_index, line));
+
+    if (status == 507 && op->kind == HISTORY_DELETE)
+        run_fail("%s rejected delete #%zu because a disk is full",
+                 client->host->name, client->op_index);
+    if (sim.phase == PHASE_FINAL_READS)
+        sim_client_check_final_read(client, op, status);
+
+    sim_client_disconnect(client);
+    sim.actor->wake_at = sim.now;
+    if (sim.phase != PHASE_FINAL_READS)
+        sim.actor->wake_at += random_between(1, CLIENT_MAX_DELAY);
+}
+
+static void sim_client_receive(struct sim_client *client) {
+    size_t length = strlen(client->response);
+
+    sim.actor->wake_at = sim.now + 1;
+    ssize_t received = sys_recv(client->fd, client->response + length,
+                                sizeof client->response - length - 1);
+    if (received > 0)
+        client->response[length + (size_t)received] = '\0';
+    if (received <= 0 || sim_client_status(client) != 0)
+        sim_client_end(client);
+}
+
+/* The step function of a client's actor. */
+static void sim_client_step(unsigned index) {
+    struct sim_client *client = &workload.clients[index];
+
+    if (client->fd < 0) {
+        sim_client_begin(client);
+        return;
+    }
+    struct handle *handle = handle_from_fd(client->fd);
+    sim.actor->wake_at = client->deadline;
+    short events = handle_poll(handle, &sim.actor->wake_at);
+    if (events & POLLIN) {
+        sim_client_receive(client);
+        return;
+    }
+    if (sim.now < client->deadline)
+        return;
+
+    /* A timeout is acceptable only if the node has lost power. */
+    if (handle->peer != NULL)
+        run_fail("%s did not respond to request #%zu", client->host->name,
+                 client->op_index);
+    sim_client_end(client);
+}
+
+/* Create an empty history and the clients, which start after one second. */
+static void workload_init(void) {
+    workload.history = history_new();
+    workload.final_reads_started = 0;
+    for (unsigned key = 0; key < KEY_COUNT; key++)
+        workload.final_values[key] = NO_VALUE;
+    for (unsigned i = 0; i < CLIENT_COUNT; i++) {
+        workload.clients[i] = (struct sim_client){.fd = -1};
+        sim.actors[FIRST_CLIENT_ACTOR + i] =
+            (struct actor){.wake_at = sim.now + SECOND,
+                           .step = sim_client_step,
+                           .index = i,
+                           .machine = CLIENT_MACHINE};
+    }
+}

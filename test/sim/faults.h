@@ -1,0 +1,404 @@
+/*
+ * faults.h - The faults, and the actor that injects them.
+ *
+ * The injector repeatedly draws a kind of fault, two hosts and a duration. Each
+ * fault_ function does nothing if its fault is impossible at the moment, or if
+ * the fault would exceed what the server guarantees to survive.
+ */
+
+enum fault_kind {
+    FAULT_KILL,
+    FAULT_POWER_FAILURE,
+    FAULT_PAUSE,
+    FAULT_BLOCK_ROUTES,
+    FAULT_BREAK_CONNECTIONS,
+    FAULT_ETCD_OUTAGE,
+    FAULT_FULL_DISK,
+    FAULT_STALLED_DISK,
+    FAULT_SYNC_ERROR,
+    FAULT_GRACEFUL_RESTART,
+    FAULT_DECOMMISSION,
+    FAULT_ADD_NODE,
+    FAULT_TAKE_BACKUP,
+    FAULT_REPLACE_DISK,
+    FAULT_CLONE_HOST,
+    FAULT_CORRUPT_LOG,
+    FAULT_KIND_COUNT
+};
+
+struct fault {
+    struct host *host;  /* The host that is affected. */
+    struct host *other; /* For faults that involve two; it may be the same. */
+    uint64_t until;     /* For faults that last for some time. */
+};
+
+static double fault_seconds(const struct fault *fault) {
+    return to_seconds(fault->until - sim.now);
+}
+
+static bool host_is_unreliable(const struct host *host) {
+    return host->index == sim.unreliable_host;
+}
+
+/* Return true if the cluster could lose this node's data and still have at
+ * least `survivors` complete replicas of every partition. */
+static bool host_is_redundant(const struct host *host, unsigned survivors) {
+    return host_is_running(host) && cluster_has_converged() &&
+           server_replica_count(host) > survivors;
+}
+
+/* Interrupt a process at one of its next system calls, unless it is not running
+ * or another interruption is already scheduled. */
+static void host_interrupt_soon(struct host *host, enum interruption kind) {
+    enum { MAX_CALLS = 60 };
+    struct sim_process *process = &host->process;
+
+    if (!host_is_running(host) || process->calls_until_interruption > 0)
+        return;
+    process->calls_until_interruption = (unsigned)random_between(1, MAX_CALLS);
+    process->interruption = kind;
+}
+
+/* ---- Processes. */
+
+static void fault_kill(const struct fault *fault) {
+    host_interrupt_soon(fault->host, INTERRUPT_KILL);
+}
+
+/* Cut the power of one host, or of all hosts up to that one. */
+static void fault_power_failure(const struct fault *fault) {
+    unsigned first = fault->host->index, last = fault->host->index;
+
+    if (!host_is_unreliable(fault->host)) {
+        if (!sim.sync_always && !sim.may_lose_writes)
+            return;
+        if (one_in(2))
+            first = 0;
+    }
+    for (unsigned i = first; i <= last; i++)
+        host_interrupt_soon(&hosts[i], INTERRUPT_POWER_FAILURE);
+}
+
+static void fault_pause(const struct fault *fault) {
+    /* Consecutive pauses could add up to more than a client's timeout. */
+    if (host_actor(fault->host)->wake_at >= sim.now + SECOND / 2)
+        return;
+    fault->host->process.pause_duration = fault->until - sim.now;
+    host_interrupt_soon(fault->host, INTERRUPT_PAUSE);
+}
+
+static void fault_graceful_restart(const struct fault *fault) {
+    if (!host_is_running(fault->host))
+        return;
+    trace("fault: %s receives SIGTERM", fault->host->name);
+    fault->host->process.is_stopping = true;
+}
+
+/* ---- The network. */
+
+static void host_isolate(const struct host *host, uint64_t until) {
+    trace("fault: %s is isolated from the other nodes and etcd for %.3f s",
+          host->name, to_seconds(until - sim.now));
+    network_isolate(host->index, until);
+}
+
+/* Isolate a host, or block only its route to one other host. */
+static void fault_block_routes(const struct fault *fault) {
+    if (one_in(2)) {
+        host_isolate(fault->host, fault->until);
+    } else if (fault->host != fault->other) {
+        trace("fault: %s and %s cannot reach each other for %.3f s",
+              fault->host->name, fault->other->name, fault_seconds(fault));
+        network_block(fault->host->index, fault->other->index, fault->until);
+    }
+}
+
+/* Pick some file descriptors at random. Reset those that are connections, or
+ * make them drop all data without an error. */
+static void fault_break_connections(const struct fault *fault) {
+    enum { ATTEMPTS = 20 };
+
+    (void)fault;
+    for (unsigned i = 0; i < ATTEMPTS; i++) {
+        struct handle *handle = &handles[random_index(MAX_HANDLES)];
+        struct handle *peer = handle->peer;
+        bool should_reset = one_in(2);
+
+        if (handle->kind != HANDLE_SOCKET || peer == NULL || peer == handle)
+            continue;
+        const char *from = machine_name(handle->machine);
+        const char *to = machine_name(peer->machine);
+        if (should_reset) {
+            trace("fault: a connection between %s and %s is reset", from, to);
+            handle_reset(handle);
+            handle_reset(peer);
+        } else if (handle_is_between_hosts(handle) &&
+                   handle->machine != peer->machine) {
+            trace("fault: a connection between %s and %s starts to drop data",
+                  from, to);
+            handle->is_black_hole = true;
+            peer->is_black_hole = true;
+        }
+    }
+}
+
+static void fault_etcd_outage(const struct fault *fault) {
+    trace("fault: etcd is unreachable for %.3f s", fault_seconds(fault));
+    network_isolate(ETCD_MACHINE, fault->until);
+}
+
+/* ---- Disks. */
+
+static void fault_full_disk(const struct fault *fault) {
+    if (!host_is_running(fault->host))
+        return;
+    trace("fault: the disk of %s is full for %.3f s", fault->host->name,
+          fault_seconds(fault));
+    fault->host->disk_full_until = fault->until;
+    fault->host->freed_bytes = 0;
+}
+
+static void fault_stalled_disk(const struct fault *fault) {
+    if (host_is_running(fault->host))
+        trace("fault: the disk of %s stalls for %.3f s", fault->host->name,
+              fault_seconds(fault));
+    fault->host->disk_stalled_until = fault->until;
+}
+
+static void fault_sync_error(const struct fault *fault) {
+    trace("fault: the next fsync() on %s will fail", fault->host->name);
+    fault->host->next_sync_fails = true;
+    fault->host->process.has_sync_fault = true;
+}
+
+/* Copy the disk, so that fault_replace_disk() can restore it later. */
+static void fault_take_backup(const struct fault *fault) {
+    struct host *host = fault->host;
+
+    if (!sim_disk_is_empty(&host->backup) || sim_disk_is_empty(&host->disk))
+        return;
+    trace("the operator backs up the disk of %s", host->name);
+    sim_disk_copy(&host->backup, &host->disk);
+}
+
+static bool any_node_is_proposing_view(void) {
+    for (unsigned i = 0; i < HOST_COUNT; i++) {
+        if (host_is_running(&hosts[i]) && server_is_proposing_view(&hosts[i]))
+            return true;
+    }
+    return false;
+}
+
+/* Kill a node, and restart it with its backup or with an empty disk. Sometimes
+ * kill all nodes at the same moment, so that none of them evicts it first. */
+static void fault_replace_disk(const struct fault *fault) {
+    struct host *host = fault->host;
+
+    if (!host_is_unreliable(host) || !host_is_redundant(host, 1))
+        return;
+
+    /* Killing all nodes is safe only if two complete replicas remain, so no
+     * view that evicts one of them may be on its way. */
+    bool kill_all = server_replica_count(host) > 2 &&
+                    server_has_latest_view(host) && one_in(2);
+    if (any_node_is_proposing_view())
+        kill_all = false;
+
+    host_interrupt_soon(host, INTERRUPT_KILL);
+    if (!sim_disk_is_empty(&host->backup) && one_in(2)) {
+        host->process.replacement_disk = &host->backup;
+    } else {
+        /* The node will get a new id, which makes its backup obsolete. */
+        host->process.replacement_disk = &empty_disk;
+        sim_disk_copy(&host->backup, &empty_disk);
+        sim.is_rebuilding_host = true;
+    }
+    for (unsigned i = 0; kill_all && i < HOST_COUNT; i++) {
+        if (host_is_running(&hosts[i]))
+            host_end_process(&hosts[i], STEP_KILLED);
+    }
+}
+
+/* Flip one bit in a record of a log. */
+static void fault_corrupt_log(const struct fault *fault) {
+    struct host *host = fault->host;
+
+    if (!host_is_unreliable(host) || sim.may_lose_writes || sim.has_cloned_host)
+        return;
+    if (host_has_corrupt_file(host) || !host_is_redundant(host, 2))
+        return;
+    unsigned partition_id = random_index(server_partition_count(host));
+    struct log_file log = server_log_file(host, partition_id);
+    if (log.inode == NULL || log.inode->size <= log.header_size)
+        return;
+
+    size_t offset = random_between(log.header_size, log.inode->size - 1);
+    trace("fault: a bit flips in %s on %s", log.name, host->name);
+    log.inode->cached[offset] ^= 1;
+    log.inode->durable[offset] ^= 1;
+    snprintf(host->corrupt_file, sizeof host->corrupt_file, "%s", log.name);
+    sim.has_corrupted_log = true;
+}
+
+/* ---- Membership. */
+
+/* Ask the other node to decommission this one. The response is ignored. */
+static void fault_decommission(const struct fault *fault) {
+    unsigned running_count = 0;
+    char request[100];
+
+    for (unsigned i = 0; i < HOST_COUNT; i++) {
+        if (host_is_running(&hosts[i]))
+            running_count++;
+    }
+    if (running_count <= INITIAL_NODE_COUNT || sim.has_cloned_host ||
+        !host_is_running(fault->host))
+        return;
+    int fd = workload_connect(fault->other);
+    if (fd < 0)
+        return;
+
+    trace("the operator asks %s to decommission %s", fault->other->name,
+          fault->host->name);
+    fault->host->may_be_removed = true;
+    snprintf(request, sizeof request,
+             "DELETE /_nodes/delete/%s HTTP/1.1\r\nHost: h\r\n\r\n",
+             fault->host->name);
+    struct handle *handle = handle_from_fd(fd);
+    handle->reader = NULL;
+    packet_send(handle->peer, PACKET_DATA, request, strlen(request));
+}
+
+static void fault_add_node(const struct fault *fault) {
+    struct host *host = fault->host;
+
+    if (!host_is_unused(host))
+        return;
+    trace("the operator adds the node %s", host->name);
+    sim_disk_copy(&host->disk, &empty_disk);
+    sim_disk_copy(&host->backup, &empty_disk);
+    host_actor(host)->wake_at = sim.now;
+}
+
+/* Start a node from a copy of the other host's disk, while the original is
+ * still running. One of the two must exit. */
+static void fault_clone_host(const struct fault *fault) {
+    struct host *clone = fault->host, *original = fault->other;
+
+    if (!host_is_unused(clone) || !host_is_unreliable(original) ||
+        !host_is_redundant(original, 1))
+        return;
+    trace("fault: %s starts with a copy of the disk of %s", clone->name,
+          original->name);
+    sim_disk_copy(&clone->disk, &original->disk);
+    sim.has_cloned_host = true;
+    host_actor(clone)->wake_at = sim.now;
+
+    /* The original's removal may already have been requested. */
+    clone->may_be_removed = true;
+}
+
+/* ---- The injector. */
+
+static void (*const fault_functions[FAULT_KIND_COUNT])(const struct fault *) = {
+    [FAULT_KILL] = fault_kill,
+    [FAULT_POWER_FAILURE] = fault_power_failure,
+    [FAULT_PAUSE] = fault_pause,
+    [FAULT_BLOCK_ROUTES] = fault_block_routes,
+    [FAULT_BREAK_CONNECTIONS] = fault_break_connections,
+    [FAULT_ETCD_OUTAGE] = fault_etcd_outage,
+    [FAULT_FULL_DISK] = fault_full_disk,
+    [FAULT_STALLED_DISK] = fault_stalled_disk,
+    [FAULT_SYNC_ERROR] = fault_sync_error,
+    [FAULT_GRACEFUL_RESTART] = fault_graceful_restart,
+    [FAULT_DECOMMISSION] = fault_decommission,
+    [FAULT_ADD_NODE] = fault_add_node,
+    [FAULT_TAKE_BACKUP] = fault_take_backup,
+    [FAULT_REPLACE_DISK] = fault_replace_disk,
+    [FAULT_CLONE_HOST] = fault_clone_host,
+    [FAULT_CORRUPT_LOG] = fault_corrupt_log};
+
+/* The step function of the injector's actor. */
+static void faults_step(unsigned unused) {
+    const struct host *unreliable = &hosts[sim.unreliable_host];
+    struct fault fault;
+
+    (void)unused;
+    fault.host = &hosts[random_index(HOST_COUNT)];
+    fault.other = &hosts[random_index(HOST_COUNT)];
+    uint64_t max_duration = one_in(3) ? 4 * SECOND : SECOND / 2;
+    fault.until = sim.now + random_between(0, max_duration);
+    enum fault_kind kind = random_index(FAULT_KIND_COUNT);
+    sim.actor->wake_at = sim.now + random_between(MS, SECOND / 2);
+
+    /* After the loss of a disk, the cluster is not required to survive another
+     * fault until it has replaced the lost replicas. */
+    if (sim.is_rebuilding_host) {
+        if (unreliable->process.replacement_disk != NULL ||
+            !cluster_has_converged())
+            return;
+        sim.is_rebuilding_host = false;
+    }
+    fault_functions[kind](&fault);
+}
+
+/* Called when etcd has accepted a new view. Bugs are most likely to show during
+ * a reconfiguration, so the next fault often follows at once. Occasionally the
+ * proposer is isolated before it can learn that its proposal succeeded. */
+static void faults_on_view_change(unsigned proposer) {
+    struct actor *injector = &sim.actors[FAULT_ACTOR];
+
+    if (injector->wake_at != NEVER && one_in(2))
+        injector->wake_at = sim_time() + random_between(0, 20 * MS);
+    if (one_in(50))
+        host_isolate(&hosts[proposer], sim_time() + 3 * SECOND);
+}
+
+/* Create the injector, which is idle until faults_start(). */
+static void faults_init(void) {
+    sim.actors[FAULT_ACTOR] = (struct actor){
+        .wake_at = NEVER, .step = faults_step, .machine = CLIENT_MACHINE};
+}
+
+static void faults_start(void) {
+    sim.actors[FAULT_ACTOR].wake_at = sim.now;
+}
+
+/* Return true if the cluster cannot recover from a fault on this host until the
+ * operator restarts its node. */
+static bool host_needs_restart(const struct host *host) {
+    if (host_has_corrupt_file(host) && !host_is_unused(host))
+        return true;
+    if (!host_is_running(host) || !host->process.has_sync_fault)
+        return false;
+
+    /* A node whose sync has failed must be evicted before it can repair its
+     * log, and an eviction needs a majority of other replicas. */
+    for (unsigned i = 0; i < HOST_COUNT; i++) {
+        if (hosts[i].may_be_removed)
+            return true;
+    }
+    return server_replica_count(host) < 3;
+}
+
+/* End all faults, and start every node that is down. */
+static void faults_stop(void) {
+    trace("all faults end");
+    sim.phase = PHASE_HEALING;
+    sim.actors[FAULT_ACTOR].wake_at = NEVER;
+    memset(blocked_until, 0, sizeof blocked_until);
+
+    for (unsigned i = 0; i < HOST_COUNT; i++) {
+        struct host *host = &hosts[i];
+
+        if (host_needs_restart(host))
+            host_end_process(host, STEP_KILLED);
+        host->disk_full_until = 0;
+        host->disk_stalled_until = 0;
+        host->next_sync_fails = false;
+        host->process.has_sync_fault = false;
+        host->process.calls_until_interruption = 0;
+        if (!host_is_running(host) && !host_is_unused(host))
+            host_actor(host)->wake_at = sim.now;
+    }
+}

@@ -1,0 +1,184 @@
+/*
+ * lifecycle.h - Starting, stepping and restarting the nodes.
+ *
+ * This file also plays the parts of the service manager, which restarts a
+ * process that has died, and of the operator, who deletes a corrupt log.
+ */
+
+#define INITIAL_NODE_COUNT 3
+
+/* Delete a corrupt log, so that the node fetches it from the other replicas. */
+static void host_delete_corrupt_file(struct host *host) {
+    trace("the operator deletes %s on %s", host->corrupt_file, host->name);
+    *sim_disk_entry(&host->disk, host->corrupt_file) = NO_INODE;
+    sim_disk_sync_directory(&host->disk);
+    host->corrupt_file[0] = '\0';
+}
+
+/* React to a call of exit(), and fail the run unless a fault explains it.
+ * Return true if the node should be restarted. */
+static bool host_handle_exit(struct host *host) {
+    trace("%s exits with code %d", host->name, host->exit_code);
+    if (server_exited_as_non_member(host))
+        return false;
+    if (sim.has_corrupted_log &&
+        server_exited_on_corruption(host, host->corrupt_file)) {
+        host_delete_corrupt_file(host);
+        return true;
+    }
+    bool is_clean_stop = host->exit_code == 0 && host->process.is_stopping;
+    if (!is_clean_stop && !server_exited_on_write_error(host))
+        run_fail("%s exited unexpectedly with code %d: %s", host->name,
+                 host->exit_code, host->last_log_line);
+    return true;
+}
+
+/* Free the memory and the file descriptors of a process that has ended. */
+static void host_release_resources(struct host *host, enum step_result cause) {
+    while (host->process.allocations != NULL)
+        sys_free(host->process.allocations + 1);
+    for (unsigned i = 0; i < MAX_HANDLES; i++) {
+        struct handle *handle = &handles[i];
+
+        if (handle->kind == HANDLE_FREE || handle->machine != host->index)
+            continue;
+        if (cause == STEP_LOST_POWER)
+            handle_abandon(handle);
+        else
+            handle_close(handle);
+    }
+}
+
+/* Lose unsynced data, and keep the host off the network until it has booted. */
+static void host_lose_power(struct host *host, uint64_t booted_at) {
+    trace("fault: %s loses power", host->name);
+    sim_disk_lose_power(&host->disk);
+    host->disk_full_until = 0;
+    for (unsigned machine = 0; machine < MACHINE_COUNT; machine++)
+        network_block(host->index, machine, booted_at);
+}
+
+static void host_replace_disk(struct host *host, const struct sim_disk *disk) {
+    bool is_backup = disk == &host->backup;
+
+    trace("fault: the disk of %s is replaced with %s", host->name,
+          is_backup ? "its backup" : "an empty one");
+    sim_disk_copy(&host->disk, disk);
+
+    /* The backup may hold a node id that has since been removed. */
+    if (is_backup)
+        host->may_be_removed = true;
+}
+
+/* End the process on a host and schedule its restart. */
+static void host_end_process(struct host *host, enum step_result cause) {
+    uint64_t max_downtime = one_in(3) ? 30 * MS : 2 * SECOND;
+    uint64_t downtime = random_between(MS, max_downtime);
+    bool should_restart = true;
+
+    if (cause == STEP_EXITED)
+        should_restart = host_handle_exit(host);
+    if (cause == STEP_KILLED)
+        trace("fault: %s is killed", host->name);
+    if (sim.phase != PHASE_FAULTS && host_has_corrupt_file(host))
+        host_delete_corrupt_file(host);
+
+    host_release_resources(host, cause);
+    if (cause == STEP_LOST_POWER)
+        host_lose_power(host, sim.now + downtime / 2);
+    if (host->process.replacement_disk != NULL)
+        host_replace_disk(host, host->process.replacement_disk);
+    host->process = (struct sim_process){0};
+    host_actor(host)->wake_at = should_restart ? sim.now + downtime : NEVER;
+}
+
+/* Trace the node's state in the partition of the traced key, if it changed. */
+static void host_trace_state(struct host *host) {
+    char key[16], state[sizeof host->traced_state];
+
+    if (!is_tracing || traced_key == ALL_KEYS || !host_is_running(host))
+        return;
+    snprintf(key, sizeof key, "k%u", traced_key);
+    bool has_view = server_describe_partition(host, key, state, sizeof state);
+    if (!has_view || strcmp(state, host->traced_state) == 0)
+        return;
+    trace("    %s: %s", host->name, state);
+    strcpy(host->traced_state, state);
+}
+
+/* Decide when the next background job finishes, and wake the node for it. */
+static void host_schedule_job(struct host *host) {
+    struct sim_process *process = &host->process;
+
+    if (process->job_done_at == 0 && server_has_queued_job(host)) {
+        uint64_t starts_at = later_of(sim_time(), host->disk_stalled_until);
+
+        process->job_done_at = starts_at + random_between(50, 5 * MS);
+    }
+    if (process->job_done_at != 0 && process->job_done_at < sim.actor->wake_at)
+        sim.actor->wake_at = process->job_done_at;
+}
+
+/* Run the server until it finishes an iteration or calls step_abort(). */
+static enum step_result host_run_server(struct host *host) {
+    current_host = host;
+    step_result = STEP_COMPLETED;
+    if (setjmp(step_start) == 0)
+        server_step(host);
+    current_host = NULL;
+    return step_result;
+}
+
+/* The step function of a host's actor. */
+static void host_step(unsigned index) {
+    struct host *host = &hosts[index];
+
+    sim.actor->wake_at = host->process.busy_until;
+    if (sim.now < host->process.busy_until)
+        return;
+
+    enum step_result result = host_run_server(host);
+    if (result == STEP_COMPLETED)
+        sim.actor->wake_at = sim_time() + random_between(5, 50);
+    host_trace_state(host);
+    check_invariants(host);
+    if (result != STEP_COMPLETED && result != STEP_BLOCKED) {
+        host_end_process(host, result);
+        return;
+    }
+    host->process.busy_until = sim_time();
+    host_schedule_job(host);
+}
+
+static void host_set_arguments(struct host *host, unsigned partition_count) {
+    unsigned argc = 0;
+
+    snprintf(host->command_line, sizeof host->command_line,
+             "estoraje -name h%u -host h%u -etcd http://h%d:2379 "
+             "-partitions %u -sync %s",
+             host->index, host->index, ETCD_MACHINE, partition_count,
+             sim.sync_always ? "always" : "second");
+    for (char *word = strtok(host->command_line, " "); word != NULL;
+         word = strtok(NULL, " "))
+        host->argv[argc++] = word;
+}
+
+/* Create the hosts with empty disks. The first few start their nodes soon. */
+static void hosts_init(unsigned partition_count) {
+    for (unsigned i = 0; i < HOST_COUNT; i++) {
+        struct host *host = &hosts[i];
+
+        memset(host, 0, offsetof(struct host, disk));
+        sim_disk_copy(&host->disk, &empty_disk);
+        sim_disk_copy(&host->backup, &empty_disk);
+        host->index = i;
+        host->clock_offset = i * 1000 * SECOND;
+        snprintf(host->name, sizeof host->name, "h%u", i);
+        host_set_arguments(host, partition_count);
+
+        sim.actors[i] = (struct actor){
+            .wake_at = NEVER, .step = host_step, .index = i, .machine = i};
+        if (i < INITIAL_NODE_COUNT)
+            sim.actors[i].wake_at = sim.now + random_between(0, 300 * MS);
+    }
+}

@@ -1,0 +1,171 @@
+/*
+ * server.h - The real server, compiled against the simulated system calls.
+ *
+ * Only this file and invariants.h know the server's internals.
+ */
+
+/* Smaller limits let a short run reach the code for large amounts of data. */
+#define COMPACT_MIN 1000
+#define BLOCK       1000
+#define UPLOAD_MS   500
+#define SLOW_MS     50
+
+#define abort()                        sys_exit(-1)
+#define accept(fd, address, size)      sys_accept(fd)
+#define access(path, mode)             sys_access(path)
+#define bind(fd, address, size)        sys_bind(fd, address)
+#define calloc(...)                    sys_calloc(__VA_ARGS__)
+#define chdir(...)                     sys_ignore(0, __VA_ARGS__)
+#define clock_gettime(...)             sys_clock_gettime(__VA_ARGS__)
+#define close(...)                     sys_close(__VA_ARGS__)
+#define connect(fd, address, size)     sys_connect(fd, address)
+#define exit(...)                      sys_exit(__VA_ARGS__)
+#define fcntl(...)                     sys_fcntl(__VA_ARGS__)
+#define free(...)                      sys_free(__VA_ARGS__)
+#define freeaddrinfo(...)              sys_ignore(0, __VA_ARGS__)
+#define fstat(...)                     sys_fstat(__VA_ARGS__)
+#define fsync(...)                     sys_fsync(__VA_ARGS__)
+#define ftruncate(...)                 sys_ftruncate(__VA_ARGS__)
+#define getaddrinfo(...)               sys_getaddrinfo(__VA_ARGS__)
+#define getsockname(fd, address, size) sys_getsockname(fd, address)
+#define listen(fd, backlog)            sys_listen(fd)
+#define lseek(fd, offset, whence)      ((off_t)inode_from_fd(fd)->size)
+#define mkdir(...)                     sys_ignore(0, __VA_ARGS__)
+#define open(...)                      sys_open(__VA_ARGS__)
+#define pipe(...)                      sys_pipe(__VA_ARGS__)
+#define poll(...)                      sys_poll(__VA_ARGS__)
+#define posix_fallocate(...)           sys_posix_fallocate(__VA_ARGS__)
+#define pread(...)                     sys_pread(__VA_ARGS__)
+#define pthread_create(...)            sys_ignore(0, __VA_ARGS__)
+#define pwrite(...)                    sys_pwrite(__VA_ARGS__)
+#define read(...)                      sys_recv(__VA_ARGS__)
+#define realloc(...)                   sys_realloc(__VA_ARGS__)
+#define recv(fd, buffer, size, flags)  sys_recv(fd, buffer, size)
+#define rename(...)                    sys_rename(__VA_ARGS__)
+#define send(fd, bytes, size, flags)   sys_send(fd, bytes, size)
+#define setsockopt(...)                sys_ignore(0, __VA_ARGS__)
+#define shutdown(...)                  sys_ignore(0, __VA_ARGS__)
+#define sigaction(...)                 sys_ignore(0, __VA_ARGS__)
+#define signal(number, handler)        SIG_DFL
+#define socket(...)                    sys_socket()
+#define statvfs(path, result)          sys_statvfs(result)
+#define time(unused)                   ((time_t)(sim.now / SECOND))
+#define unlink(...)                    sys_unlink(__VA_ARGS__)
+#define write(...)                     sys_write(__VA_ARGS__)
+
+#define main estoraje_main
+#include "../../estoraje.c"
+#include "../../ring.c"
+#undef main
+#undef exit
+
+/* ---- Running the server. */
+
+/* Do what the server's main() does, but only for one iteration of its loop. */
+static void server_step(struct host *host) {
+    struct sim_process *process = &host->process;
+
+    node = process->node;
+    if (!host_is_running(host)) {
+        trace("%s starts", host->name);
+        node_start(host->argv);
+        process->node = node;
+    }
+
+    /* There are no worker threads, so their jobs run between iterations. */
+    if (process->job_done_at != 0 && process->job_done_at <= sim.now) {
+        process->job_done_at = 0;
+        job_step();
+    }
+    if (process->is_stopping && node_may_end())
+        node_end();
+    node_turn();
+}
+
+/* ---- Inspecting a running server. */
+
+static bool server_has_queued_job(const struct host *host) {
+    return handle_from_fd(host->process.node->todo[0])->head != NULL;
+}
+
+/* Return the number of replicas that the ring assigns to each partition. */
+static unsigned server_replica_count(const struct host *host) {
+    return host->process.node->copies;
+}
+
+static unsigned server_partition_count(const struct host *host) {
+    return host->process.node->partitions;
+}
+
+static bool server_has_latest_view(const struct host *host) {
+    return host->process.node->revision == sim_etcd.revision;
+}
+
+static bool server_is_proposing_view(const struct host *host) {
+    return host->process.node->etcd_swaps;
+}
+
+struct log_file {
+    const char *name;
+    struct inode *inode; /* NULL if the file does not exist. */
+    size_t header_size;
+};
+
+static struct log_file server_log_file(const struct host *host,
+                                       unsigned partition_id) {
+    const struct log *log = &host->process.node->parts[partition_id].log;
+
+    return (struct log_file){.name = log->name,
+                             .inode =
+                                 log->fd >= 0 ? inode_from_fd(log->fd) : NULL,
+                             .header_size = LOG_HEAD};
+}
+
+/* Describe the node's state in the partition that holds `key`. Return false if
+ * the node has no view yet. */
+static bool server_describe_partition(const struct host *host, const char *key,
+                                      char *text, size_t size) {
+    static const char *const states[] = {"unassigned", "waiting", "recovering",
+                                         "active"};
+    const struct node *n = host->process.node;
+    char replicas[40] = "";
+    uint64_t hash[2];
+
+    if (n->view == NULL)
+        return false;
+    ring_hash((const uint8_t *)key, strlen(key), n->cluster.secret, hash);
+    const struct part *part = &n->parts[ring_partition(hash[0], n->partitions)];
+    const struct log *log = &part->log;
+    for (unsigned i = 0; i < part->share->count; i++)
+        snprintf(replicas + strlen(replicas), 8, " %s",
+                 n->view->members[part->share->holders[i]].name);
+    snprintf(text, size,
+             "epoch %" PRIu64 ", replicas%s: %s, last %" PRIu64
+             ".%u, committed %" PRIu64 ".%u",
+             part->share->epoch, replicas, states[part->state], log->last >> 32,
+             (unsigned)log->last, log->settled >> 32, (unsigned)log->settled);
+    return true;
+}
+
+/* ---- Interpreting the exit of a server. */
+
+/* Return true if the node exited because it is no longer a member. */
+static bool server_exited_as_non_member(const struct host *host) {
+    enum { EXIT_CODE_REMOVED = 2 };
+
+    if (host->exit_code == EXIT_CODE_REMOVED && host->may_be_removed)
+        return true;
+    return strstr(host->last_log_line, "has a copy of this directory") != NULL;
+}
+
+static bool server_exited_on_write_error(const struct host *host) {
+    return strstr(host->last_log_line, "cannot write") != NULL;
+}
+
+/* If the node refused to start because of a corrupt log, store the name of that
+ * file and return true. */
+static bool server_exited_on_corruption(const struct host *host,
+                                        char name[DISK_NAME_SIZE]) {
+    return sscanf(host->last_log_line, "estoraje: data/%15s is damaged",
+                  name) == 1;
+}

@@ -1,0 +1,454 @@
+/*
+ * syscalls.h - The operating system, as the server sees it.
+ *
+ * Each sys_ function replaces the library function of the same name, and
+ * implements only as much of it as the server uses. server.h installs them.
+ */
+
+/* Set errno and return -1, as a failed system call does. */
+static int sys_error(int error) {
+    errno = error;
+    return -1;
+}
+
+/* Stand in for a call that has no effect in the simulation. */
+static int sys_ignore(int unused, ...) {
+    (void)unused;
+    return 0;
+}
+
+/* ---- Processes, memory and time. */
+
+static _Noreturn void sys_exit(int code) {
+    current_host->exit_code = code;
+    step_abort(STEP_EXITED);
+}
+
+static void *sys_realloc(void *memory, size_t size) {
+    struct allocation *allocation =
+        realloc(allocation_unlink(memory), sizeof *allocation + size);
+
+    sim_require(allocation != NULL, "out of memory");
+    return allocation_link(allocation);
+}
+
+static void *sys_calloc(size_t count, size_t size) {
+    return memset(sys_realloc(NULL, count * size), 0, count * size);
+}
+
+static void sys_free(void *memory) {
+    free(allocation_unlink(memory));
+}
+
+static int sys_clock_gettime(clockid_t clock, struct timespec *result) {
+    uint64_t offset = 0;
+
+    /* Only log lines read the time of day, and logging must not alter a run. */
+    if (clock != CLOCK_REALTIME) {
+        interruption_point();
+        if (one_in(30)) /* The process was preempted. */
+            sim.step_duration += random_between(1, MS);
+        offset = current_host->clock_offset;
+    }
+    uint64_t now = sim_time() + offset;
+    result->tv_sec = (time_t)(now / SECOND);
+    result->tv_nsec = (long)(now % SECOND * 1000);
+    return 0;
+}
+
+/* If the call would block, abort the step. The server changes nothing in an
+ * iteration before it polls, so the next step can simply start over. */
+static int sys_poll(struct pollfd *fds, nfds_t count, int timeout_ms) {
+    struct sim_process *process = &current_host->process;
+    uint64_t deadline = 0;
+    int ready = 0;
+
+    if (fds[0].fd == STDERR_FILENO) /* The log is always writable. */
+        return 1;
+    interruption_point();
+    if (timeout_ms > 0) {
+        if (process->polling_since == 0)
+            process->polling_since = sim_time();
+        deadline = process->polling_since + (uint64_t)timeout_ms * MS;
+    }
+
+    uint64_t wake_at = deadline;
+    for (nfds_t i = 0; i < count; i++) {
+        fds[i].revents = 0;
+        if (fds[i].fd < 0)
+            continue;
+        short events = handle_poll(handle_from_fd(fds[i].fd), &wake_at);
+        fds[i].revents = events & (short)(fds[i].events | POLLERR | POLLHUP);
+        if (fds[i].revents != 0)
+            ready++;
+    }
+    if (ready == 0 && sim_time() < deadline) {
+        sim.actor->wake_at = wake_at;
+        step_abort(STEP_BLOCKED);
+    }
+    if (timeout_ms > 0 || ready > 0)
+        process->polling_since = 0;
+    return ready;
+}
+
+/* ---- Sockets and pipes. */
+
+/* A machine's IPv4 address is its number. */
+static struct sockaddr_in machine_address(unsigned machine, int port) {
+    return (struct sockaddr_in){.sin_family = AF_INET,
+                                .sin_port = htons((uint16_t)port),
+                                .sin_addr.s_addr = htonl(machine)};
+}
+
+/* Machine n has the hostname "hn". Resolving it sometimes fails, except at
+ * startup, when the server passes a port in order to bind to the address. */
+static int sys_getaddrinfo(const char *name, const char *port,
+                           const struct addrinfo *hints,
+                           struct addrinfo **result) {
+    static struct sockaddr_in address;
+    static struct addrinfo info = {.ai_family = AF_INET,
+                                   .ai_addr = (struct sockaddr *)&address,
+                                   .ai_addrlen = sizeof address};
+
+    if (hints->ai_flags & AI_NUMERICHOST)
+        return EAI_AGAIN;
+    if (port == NULL && one_in(20))
+        return EAI_AGAIN;
+    address = machine_address((unsigned)(name[1] - '0'),
+                              port != NULL ? atoi(port) : 0);
+    *result = &info;
+    return 0;
+}
+
+static int sys_socket(void) {
+    return handle_to_fd(handle_new(HANDLE_SOCKET));
+}
+
+static int sys_bind(int fd, const void *address) {
+    memcpy(&handle_from_fd(fd)->address, address, sizeof(struct sockaddr_in));
+    return 0;
+}
+
+static int sys_getsockname(int fd, void *address) {
+    memcpy(address, &handle_from_fd(fd)->address, sizeof(struct sockaddr_in));
+    return 0;
+}
+
+static int sys_listen(int fd) {
+    handle_from_fd(fd)->kind = HANDLE_LISTENER;
+    return 0;
+}
+
+static int sys_accept(int fd) {
+    struct handle *listener = handle_from_fd(fd);
+
+    interruption_point();
+    if (!handle_poll_readable(listener))
+        return sys_error(EAGAIN);
+    struct handle *accepted = listener->head->accepted;
+    packet_pop(listener);
+    return handle_to_fd(accepted);
+}
+
+static int sys_connect(int fd, const void *address) {
+    struct handle *handle = handle_from_fd(fd);
+
+    memcpy(&handle->address, address, sizeof handle->address);
+    unsigned from = handle->machine;
+    unsigned to = ntohl(handle->address.sin_addr.s_addr);
+    handle->remote_machine = to;
+    handle->is_connecting = true;
+
+    /* A firewall drops the attempt, so it never completes. */
+    if (to == sim.firewalled_host && to != from &&
+        handle_is_between_hosts(handle))
+        return sys_error(EINPROGRESS);
+
+    /* A closed port may be reported immediately, as it is on loopback. */
+    bool may_fail_now = to != ETCD_MACHINE && one_in(2);
+    if (may_fail_now && handle_find_listener(handle) == NULL &&
+        !network_is_blocked(from, to))
+        return sys_error(ECONNREFUSED);
+
+    packet_signal(handle, PACKET_CONNECT);
+    return sys_error(EINPROGRESS);
+}
+
+/* Return a socket's pending error, or 0. Like Linux, report it only once. */
+static int handle_take_error(struct handle *handle) {
+    handle_poll_readable(handle);
+    int error = handle->pending_error;
+    if (error != 0)
+        handle->is_broken = true;
+    handle->pending_error = 0;
+    return error;
+}
+
+static ssize_t sys_send(int fd, const void *bytes, size_t size) {
+    struct handle *handle = handle_from_fd(fd);
+    bool is_etcd = handle->remote_machine == ETCD_MACHINE;
+
+    interruption_point();
+    int error = handle_take_error(handle);
+    if (error != 0)
+        return sys_error(error);
+    if (handle->is_broken)
+        return sys_error(EPIPE);
+    if (handle->is_connecting)
+        return sys_error(EAGAIN);
+
+    bool is_pipe = handle->peer == handle && !is_etcd;
+    if (size > 1 && handle->peer != handle && one_in(30)) /* A short write. */
+        size = random_between(1, size - 1);
+    if (!is_pipe) /* Pipes carry pointers, which differ between executions. */
+        digest_add((uint64_t)fd, bytes, size);
+
+    /* If the other end is closed, its machine responds with a reset. */
+    if (handle->peer != NULL)
+        packet_send(handle->peer, is_etcd ? PACKET_ETCD_REQUEST : PACKET_DATA,
+                    bytes, size);
+    else if (!network_is_blocked(handle->machine, handle->remote_machine))
+        packet_signal(handle, PACKET_RESET);
+    return (ssize_t)size;
+}
+
+static ssize_t sys_recv(int fd, void *buffer, size_t capacity) {
+    struct handle *handle = handle_from_fd(fd);
+    size_t received = 0;
+
+    interruption_point();
+    int error = handle_take_error(handle);
+    if (error != 0)
+        return sys_error(error);
+    if (handle->is_broken)
+        return 0;
+
+    while (handle_poll_readable(handle) && handle->pending_error == 0) {
+        struct packet *packet = handle->head;
+        size_t size = packet->size - packet->consumed;
+
+        if (packet->kind == PACKET_FIN || received == capacity)
+            return (ssize_t)received;
+        if (size > capacity - received)
+            size = capacity - received;
+        memcpy((char *)buffer + received, packet->bytes + packet->consumed,
+               size);
+        received += size;
+        packet->consumed += size;
+        if (packet->consumed == packet->size)
+            packet_pop(handle);
+    }
+    return received > 0 ? (ssize_t)received : sys_error(EAGAIN);
+}
+
+/* A pipe is a socket that is connected to itself. */
+static int sys_pipe(int fds[2]) {
+    struct handle *handle = handle_new(HANDLE_SOCKET);
+
+    handle->peer = handle;
+    fds[0] = fds[1] = handle_to_fd(handle);
+    return 0;
+}
+
+/* The server writes only to pipes and, one line at a time, to stderr. */
+static ssize_t sys_write(int fd, const void *bytes, size_t size) {
+    struct host *host = current_host;
+
+    if (fd != STDERR_FILENO)
+        return sys_send(fd, bytes, size);
+    snprintf(host->last_log_line, sizeof host->last_log_line, "%.*s",
+             (int)size - 1, (const char *)bytes);
+    trace("%s logs: %s", host->name, host->last_log_line);
+    return (ssize_t)size;
+}
+
+static int sys_close(int fd) {
+    handle_close(handle_from_fd(fd));
+    return 0;
+}
+
+/* ---- Files. */
+
+/* Return a new file descriptor for an inode, or for the directory if NULL. */
+static int inode_open(struct inode *file) {
+    struct handle *handle = handle_new(HANDLE_FILE);
+
+    handle->inode = file;
+    return handle_to_fd(handle);
+}
+
+static struct inode *inode_from_fd(int fd) {
+    return handle_from_fd(fd)->inode;
+}
+
+/* The path is ".", "/dev/urandom" or a name in the data directory. */
+static int sys_open(const char *path, int flags, ...) {
+    struct sim_disk *disk = &current_host->disk;
+    uint64_t random_bytes = random_between(1, UINT64_MAX - 1);
+
+    interruption_point();
+    if (path[0] == '.')
+        return inode_open(NULL);
+    if (path[0] == '/') {
+        int fds[2];
+
+        sys_pipe(fds);
+        sys_send(fds[1], &random_bytes, sizeof random_bytes);
+        return fds[0];
+    }
+
+    int *entry = sim_disk_entry(disk, path);
+    if (*entry == NO_INODE && !(flags & O_CREAT))
+        return sys_error(ENOENT);
+    if (*entry == NO_INODE)
+        *entry = sim_disk_new_inode(disk);
+    if (flags & O_TRUNC)
+        disk->inodes[*entry].size = 0;
+    return inode_open(&disk->inodes[*entry]);
+}
+
+static int sys_fcntl(int fd, int command, ...) {
+    if (command == F_DUPFD_CLOEXEC)
+        return inode_open(inode_from_fd(fd));
+    return 0;
+}
+
+static int sys_access(const char *path) {
+    if (*sim_disk_entry(&current_host->disk, path) == NO_INODE)
+        return sys_error(ENOENT);
+    return 0;
+}
+
+static ssize_t sys_pread(int fd, void *buffer, size_t size, off_t offset) {
+    const struct inode *file = inode_from_fd(fd);
+    size_t start = (size_t)offset;
+
+    if (start >= file->size)
+        return 0;
+    if (size > file->size - start)
+        size = file->size - start;
+    memcpy(buffer, file->cached + start, size);
+    return (ssize_t)size;
+}
+
+static ssize_t sys_pwrite(int fd, const void *bytes, size_t size,
+                          off_t offset) {
+    struct host *host = current_host;
+    struct inode *file = inode_from_fd(fd);
+    size_t start = (size_t)offset;
+    size_t growth = inode_growth(file, start + size);
+
+    interruption_point();
+    if (host_disk_is_full(host) && growth > host->freed_bytes) {
+        errno = one_in(2) ? ENOSPC : EDQUOT;
+        if (host->freed_bytes == 0 || one_in(2))
+            return -1;
+        size -= growth - host->freed_bytes; /* Write as much as fits. */
+        growth = host->freed_bytes;
+    }
+    if (host_disk_is_full(host))
+        host->freed_bytes -= growth;
+    if (start + size > file->size)
+        inode_resize(file, start + size);
+    memcpy(file->cached + start, bytes, size);
+    digest_add(start, bytes, size);
+
+    /* A crash is most revealing when no other node knows of the write yet. */
+    if (host->process.calls_until_interruption > 1 && one_in(3))
+        host->process.calls_until_interruption = 1;
+    return (ssize_t)size;
+}
+
+static int sys_fsync(int fd) {
+    struct inode *file = inode_from_fd(fd);
+
+    interruption_point();
+    if (current_host->next_sync_fails) {
+        current_host->next_sync_fails = false;
+        return sys_error(EIO);
+    }
+    if (file != NULL)
+        inode_sync(file);
+    else
+        sim_disk_sync_directory(&current_host->disk);
+    return 0;
+}
+
+/* The kernel may have written back the directory at any time before a change,
+ * so a power failure can preserve changes that were never synced. */
+static void directory_maybe_write_back(struct sim_disk *disk) {
+    if (one_in(4))
+        sim_disk_sync_directory(disk);
+}
+
+/* This is defined in invariants.h. */
+static void check_compacted_log(const struct host *host);
+
+static int sys_rename(const char *from, const char *to) {
+    struct sim_disk *disk = &current_host->disk;
+
+    interruption_point();
+    directory_maybe_write_back(disk);
+    if (strstr(from, ".new") != NULL)
+        check_compacted_log(current_host);
+    int *source = sim_disk_entry(disk, from);
+    *sim_disk_entry(disk, to) = *source;
+    *source = NO_INODE;
+    return 0;
+}
+
+static int sys_unlink(const char *path) {
+    struct sim_disk *disk = &current_host->disk;
+
+    interruption_point();
+    directory_maybe_write_back(disk);
+    int *entry = sim_disk_entry(disk, path);
+    if (host_disk_is_full(current_host))
+        current_host->freed_bytes += disk->inodes[*entry].size;
+    *entry = NO_INODE;
+    return 0;
+}
+
+static int sys_ftruncate(int fd, off_t length) {
+    struct inode *file = inode_from_fd(fd);
+    size_t size = (size_t)length;
+
+    if (host_disk_is_full(current_host) && size < file->size)
+        current_host->freed_bytes += file->size - size;
+    inode_resize(file, size);
+    return 0;
+}
+
+static int sys_posix_fallocate(int fd, off_t offset, off_t length) {
+    struct inode *file = inode_from_fd(fd);
+    size_t growth = inode_growth(file, (size_t)(offset + length));
+
+    if (host_disk_is_full(current_host)) {
+        if (growth > current_host->freed_bytes)
+            return ENOSPC;
+        current_host->freed_bytes -= growth;
+    }
+    inode_resize(file, file->size + growth);
+    return 0;
+}
+
+static int sys_fstat(int fd, struct stat *result) {
+    result->st_size = (off_t)inode_from_fd(fd)->size;
+    result->st_blocks = 1 << 20; /* Enough that no file appears sparse. */
+    return 0;
+}
+
+/* Half of the full disks have hit a quota, which statvfs() does not show. The
+ * parity of the fault's random end time decides which half. */
+static int sys_statvfs(struct statvfs *result) {
+    enum { TOTAL_BLOCKS = 512, PLENTY_OF_BLOCKS = 1 << 19 };
+    bool is_quota = current_host->disk_full_until % 2 == 1;
+    bool appears_full = host_disk_is_full(current_host) && !is_quota;
+    fsblkcnt_t free_blocks = appears_full ? 0 : PLENTY_OF_BLOCKS;
+
+    *result = (struct statvfs){.f_frsize = DISK_PAGE_SIZE,
+                               .f_blocks = TOTAL_BLOCKS,
+                               .f_bfree = free_blocks,
+                               .f_bavail = free_blocks};
+    return 0;
+}
