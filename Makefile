@@ -68,11 +68,12 @@ RUN = ESTORAJE=$(CURDIR)/build/asan/estoraje \
     LSAN_OPTIONS=suppressions=$(CURDIR)/test/lib/lsan.supp:print_suppressions=0 \
     $(WITH_$*) $(NO_ASLR) $<
 
-# The simulation needs nothing but a processor, and leaves it to those that look
-# at a clock. AddressSanitizer takes far longer: a few histories have it.
-HISTORIES    ?= 20000
-WITH_sim      = HISTORIES=$(HISTORIES) nice -n 19
-WITH_sim-asan = HISTORIES=500 nice -n 19
+# The simulation runs at a low priority, so that it does not disturb the tests
+# that depend on real time. It is much slower with sanitizers, so that build
+# does fewer runs.
+RUNS         ?= 20000
+WITH_sim      = RUNS=$(RUNS) nice -n 19
+WITH_sim-asan = RUNS=500 nice -n 19
 
 # Older sanitizers crash at random under the address space randomization of
 # recent kernels, so turn it off where that is allowed.
@@ -102,16 +103,17 @@ build/test/%: test/unit/%.c $(TEST_HEADERS) $(PROGRAM) | need-test
 	@mkdir -p $(@D)
 	$(COMPILE) -o $@ $< ring.c -lcmocka $(LDLIBS)
 
-build/test/sim build/test/sim-asan: test/sim.c $(TEST_HEADERS) $(PROGRAM)
+build/test/sim build/test/sim-asan: test/sim/main.c $(TEST_HEADERS) $(PROGRAM)
 	@mkdir -p $(@D)
 	$(COMPILE) -o $@ $< $(LDLIBS)
 
-plants: ## plants errors in copies of the program, which the simulation must find
-	@test/plants.sh $(names)
+mutants: need-test ## Check that the simulation detects deliberate bugs
+	@test/tools/mutants.sh $(names)
 
-# Its words are goals of their own for make.
-puzzle: need-test ## finds you an error in the program to look for; also: new, hint
-	@test/puzzle.sh $(filter new hint,$(MAKECMDGOALS))
+# In `make puzzle new` and `make puzzle hint`, the second word is a separate
+# goal, which does nothing by itself.
+puzzle: need-test ## Find a hidden bug (also: make puzzle hint, make puzzle new)
+	@test/tools/puzzle.sh $(filter new hint,$(MAKECMDGOALS))
 
 new hint: puzzle ; @:
 
@@ -183,7 +185,7 @@ help: ## Print this list
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1	\2/p' Makefile | expand -t 22
 
 .PHONY: start run restart status stop clear
-.PHONY: test plants puzzle new hint
+.PHONY: test mutants puzzle new hint
 .PHONY: scenarios tour bench check $(CHECKS) check-size clean help
 .PHONY: need-cluster need-test need-scenarios need-bench need-check
 .DELETE_ON_ERROR:

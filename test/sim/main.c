@@ -16,12 +16,15 @@
  *
  * Environment variables:
  *
- *   RUNS=n     Do n runs, with consecutive seeds. The default is 1.
- *   SEED=n     Start with seed n. The default is 1.
- *   TRACE=1    Print every event. Without this, only the first run that fails
- *              is replayed with a trace.
- *   DIGEST=1   Print a hash of all sends and disk writes of each run. A pure
- *              refactoring of the server leaves these hashes unchanged.
+ *   RUNS=n        Do n runs, with consecutive seeds. The default is 1.
+ *   SEED=n        Start with seed n. The default is 1.
+ *   TRACE=1       Print every event. Without this, only the first run that
+ *                 fails is replayed with a trace.
+ *   FAIL_FAST=1   Use one process, and stop at the first run that fails.
+ *   NO_INVARIANTS=1
+ *                 Skip the safety checks that look inside the nodes.
+ *   DIGEST=1      Print a hash of all sends and disk writes of each run. A pure
+ *                 refactoring of the server leaves these hashes unchanged.
  */
 
 /* server.h redefines system calls as macros, so the headers that declare those
@@ -201,6 +204,8 @@ static uint64_t run_seeds(uint64_t first, uint64_t end, uint64_t stride) {
         failures++;
         if (failures == 1 && !is_tracing)
             replay_failed_run();
+        if (getenv("FAIL_FAST") != NULL)
+            exit(EXIT_FAILURE);
     }
     return failures;
 }
@@ -236,9 +241,10 @@ int main(void) {
     uint64_t count = getenv_number("RUNS", 1);
 
     is_tracing = getenv("TRACE") != NULL;
-    uint64_t failures = count > 1 && !is_tracing
-                            ? run_seeds_in_parallel(first, first + count)
-                            : run_seeds(first, first + count, 1);
+    invariants_are_enabled = getenv("NO_INVARIANTS") == NULL;
+    bool is_serial = count == 1 || is_tracing || getenv("FAIL_FAST") != NULL;
+    uint64_t failures = is_serial ? run_seeds(first, first + count, 1)
+                                  : run_seeds_in_parallel(first, first + count);
     printf("%" PRIu64 " passed, %" PRIu64 " failed\n", count - failures,
            failures);
     return failures > 0 ? EXIT_FAILURE : EXIT_SUCCESS;

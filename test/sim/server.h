@@ -53,8 +53,13 @@
 #define unlink(...)                    sys_unlink(__VA_ARGS__)
 #define write(...)                     sys_write(__VA_ARGS__)
 
+/* The mutants are built with a modified copy of the server. */
+#ifndef SERVER_SOURCE
+#define SERVER_SOURCE "../../estoraje.c"
+#endif
+
 #define main estoraje_main
-#include "../../estoraje.c"
+#include SERVER_SOURCE
 #include "../../ring.c"
 #undef main
 #undef exit
