@@ -27,10 +27,9 @@ static void send_text(struct client *c, const char *text) {
     check(is_sent, "cannot send: %s", strerror(errno));
 }
 
-/* Receive until the connection ends, and return the number of bytes. The rate
- * is limited during a first period that is three times the node's timeout. */
-static long receive_slowly(int fd) {
-    enum { BYTES_PER_SECOND = 250 << 10, SLOW_PERIOD_MS = 7500 };
+/* Receive at a limited rate until the connection ends. Return the number of
+ * bytes received. */
+static long receive_slowly(int fd, long bytes_per_second) {
     char buffer[16384];
     long started_at = now_ms();
     long total = 0;
@@ -41,18 +40,17 @@ static long receive_slowly(int fd) {
             return total;
         total += received;
 
-        long due_ms = total * 1000 / BYTES_PER_SECOND;
-        long elapsed_ms = now_ms() - started_at;
-        if (due_ms > elapsed_ms && due_ms < SLOW_PERIOD_MS)
-            sleep_ms(due_ms - elapsed_ms);
+        long due_at = started_at + total * 1000 / bytes_per_second;
+        long ahead_ms = due_at - now_ms();
+        if (ahead_ms > 0)
+            sleep_ms(ahead_ms);
     }
 }
 
-/* poll() reports a socket as writable only when a large part of its buffer has
- * drained. For this client, that takes longer than the timeout. The node must
- * not mistake it for a client that has stopped reading. */
+/* The timeout applies to a lack of progress, not to the whole response. This
+ * download takes three times as long as the timeout and must still complete. */
 static void test_slow_reader_receives_the_whole_value(void **state) {
-    enum { VALUE_BYTES = 6 << 20 };
+    enum { VALUE_BYTES = 6 << 20, BYTES_PER_SECOND = 800 << 10 };
     static char value[VALUE_BYTES];
     const int receive_buffer_bytes = 65536;
     struct server *node = start_node_with_fast_clock();
@@ -66,7 +64,7 @@ static void test_slow_reader_receives_the_whole_value(void **state) {
     setsockopt(c.fd, SOL_SOCKET, SO_RCVBUF, &receive_buffer_bytes,
                sizeof receive_buffer_bytes);
     send_text(&c, "GET /key HTTP/1.0\r\n\r\n");
-    long received = receive_slowly(c.fd);
+    long received = receive_slowly(c.fd, BYTES_PER_SECOND);
     check(received > VALUE_BYTES, "the response ended after %ld bytes",
           received);
 
