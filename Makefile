@@ -93,6 +93,15 @@ build/test/%: test/integration/%.c $(TEST_HEADERS) $(PROGRAM) \
 	@mkdir -p $(@D)
 	$(COMPILE) -o $@ $< -lcmocka $(LDLIBS)
 
+# Optimizing these programs would take longer than running them, and they do not
+# have to be rebuilt when the server changes.
+QUICK_TESTS = command_line connections http_bodies http_syntax keys lifecycle \
+    listing preconditions ranges system_routes values
+$(QUICK_TESTS:%=build/test/%): build/test/%: test/integration/%.c \
+    $(TEST_HEADERS) | need-test
+	@mkdir -p $(@D)
+	$(COMPILE) -Og -o $@ $< -lcmocka $(LDLIBS)
+
 # The library that test/lib/faults.h loads into nodes with LD_PRELOAD.
 build/test/faults.so: SANITIZE =
 build/test/faults.so: test/lib/faults.c | need-test
