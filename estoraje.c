@@ -1,98 +1,65 @@
 /*
  * estoraje - a distributed key-value store that you use with curl.
  *
- *   curl -T photo.jpg localhost:8000/photo.jpg      stores a value
- *   curl localhost:8000/photo.jpg                   reads it, from any node
+ *   curl -T photo.jpg localhost:8000/photo.jpg      # Store a value.
+ *   curl localhost:8001/photo.jpg                   # Read it from any node.
  *
- * Every node is this one program, and any node answers for any key. Requests on
- * a key are linearizable: it is as if all of them were done one after the
- * other. What was acknowledged is in the logs of all replicas of its key.
+ * Every node runs this program, and any node serves any key. Requests on a key
+ * are linearizable: each one appears to take effect at a single instant between
+ * the request and its response.
  *
- * How it works. Keys are hashed into partitions, and a partition is a log: a
- * file to which records are appended. The nodes that have all of it are its
- * replicas. The first of them, the leader, gives each write its position in the
- * log and passes it on; when all replicas have a record it is settled, and the
- * client is told. Any replica answers reads. When one dies, the others go on
- * without it; whoever comes back, or is new, gets what it lacks of the log from
- * the leader. One value, the view, says which nodes are replicas of what. It
- * stands in etcd, which is asked when that changes, and never for a request:
- * for that the nodes give each other leases.
+ * THE DESIGN
  *
- * One thread does everything but sync files and look up names. Each turn of its
- * loop, node_turn(), is this:
+ * Keys are hashed into partitions. Each partition is an append-only log that is
+ * stored on a few nodes, its replicas. One replica is the leader, which orders
+ * the writes and sends them to the others. A write is acknowledged once every
+ * replica has it, so any replica can serve reads. When a replica fails, the
+ * others evict it and carry on. When it returns, it catches up from the leader.
  *
- *   wait in poll() until something happens
- *   read what has come, from clients, other nodes and etcd
- *   every 2 to 20 ms: what should the next view say, and what else is due?
- *   read on in the logs, at a start
- *   for each partition to which anything has happened, at times for all:
- *     part_step()
- *   go on with a compaction
- *   for each request that waits: request_step()
- *   for each client: client_step()
- *   send what there is to be sent, all together
+ * The view records which nodes are the replicas of each partition. It is a
+ * single value in etcd, and it changes only when nodes come and go. Requests
+ * never touch etcd. Instead, the nodes grant each other leases, which prove to
+ * a replica that the others have not moved on without it.
  *
- * The chapters stand bottom-up: each uses only what is above it. The HEART is
- * what there is to learn here: begin with the comments at "Replication" and
- * "Requests"; look at "The data" for places and ranks, and at "Nodes" for
- * leases. Most of the rest is what other languages have in their libraries.
+ * One thread runs an event loop and owns all state. Worker threads make the few
+ * calls that can block for a long time, such as fsync().
  *
- *   The data          what a node knows; come back to it
- *   Small tools       time, the log of events, bytes, the checksum
- *   The log           HEART: records in a file, and the table that finds them
- *   The store         syncing, and reading logs: what takes long
- *   HTTP as text      a parser
- *   Connections       buffers, and what nodes say to each other
- *   The view          who is in the cluster, and which replicas a partition has
- *   Nodes             links between nodes, heartbeats, leases
- *   Replication       HEART: opening, writing, reading, coming in; compaction
- *   The next view     HEART: who is to be a replica, and who leads
- *   etcd              where the view is kept
- *   Clients           what they send, a block at a time, and are answered
- *   Requests          HEART: get, put, delete, list, here or at another node
- *   Routes            what else can be asked; where all requests begin
- *   Starting up       flags, the directory, ports, the etcd beside a node
- *   The loop          what comes, what is due, what goes out; main
+ * THE CHAPTERS
  *
- * What happens when ..., with the names to search for:
+ * The file is ordered bottom-up, and each chapter opens with an explanation.
+ * The chapters marked * are the core. Start with "Replication".
  *
- *   a request comes      client_head() looks at it, client_step() gathers its
- *                        body, client_do() begins it; on at "Requests"
- *   a large value comes  it is stored in pieces, key_step(), and is there when
- *                        the last record is; see "Clients"
- *   a node dies          peer_silent(); the first of the other replicas makes
- *                        a view without it, share_next(); that begins a new
- *                        epoch, part_begin(), which opens when all have the
- *                        longest log, part_settle()
- *   all start again      each enters the view, next_enter(), but takes part in
- *                        nothing until the leases are over that it may have
- *                        given before, node_identify(); then likewise
- *   a connection breaks  the follower asks the leader again, conn_free(),
- *                        part_follow(), and the epoch goes on
- *   a node comes, or     it gets a place in the view if who had its name is
- *   comes back with an   silent, next_enter(); it asks for the logs
- *   empty disk           as a guest, part_asked(), counts once it has one,
- *                        part_acked(), and the next view makes it a replica,
- *                        share_next(); with the last it is ready, node_whole()
- *   a node should lead   half a second after a partition was opened,
- *   that does not        part_rests(), share_sort() puts first whom the ring
- *                        wants there; new writes wait for that, part_yields()
- *   a node is to stop    others lead what it led, replica_order(); it answers
- *                        what has come, for 2 s at most, node_may_end(), and
- *                        syncs its logs, node_end()
- *   a node is taken out  leave_begin() notes it, view_next() says so to all,
- *                        and ring_make() wants it nowhere; guests take its
- *                        place, share_next(); then the view forgets it, and
- *                        its process ends, node_leave()
- *   a record is bad      log_damaged(); another replica answers the read,
- *                        request_answer(); the next view takes this one out,
- *                        replica_lost(), and it gets a new log, part_follow()
- *   a replica is slow    writes wait for it, part_settle(); after 2 s without
- *                        progress it is taken out, and comes back as a guest
- *   a disk fails         log_append() or log_sync_done() notes it; the replica
- *                        is taken out, and gets a new log
- *   a disk is full       writes are refused, part_full(); deletions get room
- *                        from a file that was kept for them, room_give()
+ *     Data structures               all the state of a node
+ *     Utilities                     time, logging, buffers and errors
+ *   * Log storage                   the file format and the index
+ *     Background I/O and recovery   syncing, truncating and startup scans
+ *     HTTP parser                   request lines, headers and ranges
+ *     Connections                   sockets, and the messages between nodes
+ *     Cluster view                  the members and replica sets, as text
+ *   * Heartbeats and leases         links, failure detection and leases
+ *   * Replication                   the protocol and why it is safe
+ *   * Compaction                    reclaiming disk space
+ *   * Reconfiguration               planning and adopting the next view
+ *     etcd                          compare-and-swap on the view
+ *   * Request processing            reads, writes, listings and forwarding
+ *     HTTP responses                status lines, headers and error responses
+ *     Large values                  chunks, manifests and their removal
+ *     Routes                        status pages and administration
+ *     Clients                       from a request's bytes to its response
+ *     Startup                       flags, the data directory, the sidecar
+ *     Event loop                    timers, poll() and shutdown
+ *
+ * WHERE TO LOOK
+ *
+ *   A request arrives         client_step(), then request_step()
+ *   A write is committed      leader_append(), leader_advance_commit()
+ *   A read is served          partition_can_serve_reads(), read_evaluate()
+ *   A node fails              peer_is_unreachable(), plan_evictions()
+ *   A node joins or returns   plan_join(), handle_fetch(), plan_promotions()
+ *   A node is removed         admin_decommission(), plan_members()
+ *   A node stops              shutdown_step(), replica_precedes()
+ *   A record is corrupt       log_mark_corrupt(), local_log_has_failed()
+ *   A disk is full            disk_check_space(), partition_find_full_disk()
  */
 #include <ctype.h>
 #include <errno.h>
@@ -121,592 +88,737 @@
 
 #include "ring.h"
 
-#define VERSION "2.0"
+#define PROGRAM_VERSION "2.0"
 
-/* ---- Limits. What a client runs into is told by http_head_end(),
- * client_body() and request_refusal(). */
-#define KEY_MAX     1024
-#define TYPE_MAX    127                 /* of a Content-Type */
-#define VALUE_MAX   ((uint64_t)8 << 30) /* of -maxValue */
-#define LINE_LIMIT  8192                /* of a request line */
-#define HEAD_MAX    16384               /* of that line and the header */
-#define NAME_LIMIT  64                  /* of a node's name */
-#define HOST_LIMIT  255
-#define TEXT_MAX    250                 /* of a line that says what is wrong */
-#define LIST_MAX    10000               /* keys on a page of a listing */
-#define UNSENT_MAX  ((size_t)256 << 10) /* then a client is not read */
-#define QUEUED_MAX  ((size_t)4 << 20)   /* then a node gets no more for now */
-#define PIECES_MAX  16                  /* large requests, at other nodes */
-#define READ_SIZE   ((size_t)64 << 10)  /* of a first recv(), or of a log */
-#define LOG_HEAD    64                  /* bytes before the first record */
-#define RECORD_HEAD 32                  /* bytes of a record before its key */
-#define HEAD_ROOM   (RECORD_HEAD + KEY_MAX + TYPE_MAX + 16) /* see LARGE */
-#define RECORD_MAX  (HEAD_ROOM + BLOCK)
-#define NODES_MAX   RING_MEMBERS_MAX
-#define HOLDERS_MAX 16 /* replicas and guests of a partition */
-#define ETCDS_MAX   16
+#define KIB ((size_t)1 << 10)
+#define MIB ((size_t)1 << 20)
 
-/* ---- Times, in milliseconds. */
-#define LOOK_MS   5    /* between two looks at idle connections */
-#define TICK_MS   20   /* between two looks at what is due, at most */
-#define BEAT_MS   200  /* between two heartbeats */
-#define LEASE_MS  1000 /* a lease; a node not heard for so long is silent */
-#define STUCK_MS  2000 /* a replica without progress for so long is lost */
-#define WAIT_MS   5000 /* the longest that a request waits for the cluster */
-#define STOP_MS   2000 /* the longest that a node goes on that is to stop */
-#define YIELD_MS  200  /* the longest that writes wait for another leader */
-#define ETCD_MS   1000 /* for a call */
-#define VIEW_MS   2000 /* between two looks at the view there */
-#define LIST_MS   1000 /* for a page of a listing */
-#define HEADER_MS 10000
-#define STALL_MS  75000 /* for a client; balancers keep idle ones for 60 s */
+/* Limits that clients and operators can run into. Lengths are in bytes. */
+#define KEY_MAX          1024
+#define CONTENT_TYPE_MAX 127
+#define VALUE_MAX        ((uint64_t)8 << 30)
+#define REQUEST_LINE_MAX (8 * KIB)
+#define HEADERS_MAX      (16 * KIB) /* This includes the request line. */
+#define LIST_LIMIT_MAX   10000      /* Keys on one page of a listing. */
+#define NODE_NAME_MAX    64
+#define HOST_MAX         255
+#define NODES_MAX        RING_MEMBERS_MAX
+#define ETCD_SERVERS_MAX 16
 
-/* ---- Sizes and times that test/sim.c makes smaller, all of them. */
-#ifndef BLOCK
-#define BLOCK ((size_t)256 << 10) /* of a value: what is larger has pieces */
+/* Internal limits. */
+#define REPLICA_SET_MAX  16 /* Replicas plus learners of one partition. */
+#define FOLLOWERS_MAX    (REPLICA_SET_MAX - 1)
+#define MESSAGE_TEXT_MAX 250         /* An error message, including its NUL. */
+#define STATUS_LIMIT     600         /* Every HTTP status is lower than this. */
+#define READ_SIZE        (64 * KIB)  /* One read from a socket or a log. */
+#define OUTPUT_MAX       (256 * KIB) /* Unsent bytes that cause backpressure. */
 
-#define COMPACT_MIN ((size_t)1 << 20) /* dead bytes that are worth it */
-#define SLOW_MS     60000 /* how long a slow disk keeps a node out */
-#define UPLOAD_MS   50000 /* pieces of a large value wait so long for others */
+/* The simulation defines smaller values for these four. */
+#ifndef CHUNK_SIZE
+#define CHUNK_SIZE        (256 * KIB) /* Larger values are split into chunks. */
+#define COMPACT_MIN_BYTES MIB         /* Less garbage is normally ignored. */
+#define UPLOAD_GRACE_MS   50000       /* Unused chunks are kept this long. */
+#define SLOW_DISK_MS      60000       /* A slow disk is avoided this long. */
 #endif
 
-/* ------------------------------------------------------------------ The data
+#define ARRAY_LENGTH(array) (sizeof(array) / sizeof((array)[0]))
+#define NORETURN            __attribute__((noreturn))
+#define PRINTF_LIKE         __attribute__((format(printf, 2, 3)))
+
+/* ----------------------------------------------------------- Data structures
  *
- * All that a node knows hangs off one struct node, and belongs to one thread,
- * which runs a loop; one round of it is a turn. So there are no locks. The
- * exception is struct job, which goes to the threads that do what blocks, and
- * the pipe from which they take it.
+ * All the state of a node is reachable from one struct node. Only the event
+ * loop's thread touches it, so there are no locks. You can skim this chapter
+ * and come back to it as needed.
  *
- * Times are in milliseconds of now_ms(). A node has a place in the view, by
- * which it is called everywhere. A replica has a rank among those of its
- * partition, and the first, of rank 0, is the leader.
+ * These terms are used throughout:
+ *
+ *   slot         A node's index in the view. It serves as the node's id.
+ *   incarnation  A random number that identifies one run of a node's process.
+ *   rank         A replica's index in its replica set. Rank 0 is the leader.
+ *   epoch        A period during which a partition keeps the same replica set.
+ *   version      A record's position in its log, like Raft's (term, index). The
+ *                high 32 bits are the epoch and the low 32 bits are a counter.
+ *
+ * Fields that end in _at, _since, _after or _until are now_ms() timestamps.
+ * In comments, "we" is the node that runs the code.
  */
 
-/* Bytes that belong to somebody else. */
+#define NO_SLOT      NODES_MAX /* The slot of a node that is not in the view. */
+#define COUNTER_BITS 32        /* The width of the counter in a version. */
+
+/* A range of bytes that is owned by something else. */
 struct slice {
-    const uint8_t *p;
-    size_t n;
+    const uint8_t *data;
+    size_t len;
 };
 
-/* Bytes of our own, which grow. */
+/* A growable byte buffer, which can also serve as a queue. */
 struct buf {
-    uint8_t *p;
-    size_t n, cap;
-    size_t at; /* so many were used up, or sent */
+    uint8_t *data;
+    size_t len;
+    size_t capacity;
+    size_t consumed; /* Bytes at the front that have been parsed or sent. */
 };
 
-/* A record: what a write leaves in the log, and what goes over the wire. An
-   epoch has one leader, and one process of it, so no two records of a partition
-   ever have one version. */
+/* ---- Logs. */
+
 enum record_kind {
-    VALUE,
-    DELETION,
-    LARGE, /* a value in pieces: their upload, and the size, of 8 bytes each */
-    PIECE
+    RECORD_VALUE,
+    RECORD_TOMBSTONE,
+    RECORD_MANIFEST, /* Names the chunks that make up a large value. */
+    RECORD_CHUNK
 };
 
+/* One write. Only one process ever leads a given epoch, so no two records of a
+ * partition have the same version. */
 struct record {
-    uint64_t version; /* epoch << 32 | count: they grow along a log */
+    uint64_t version;
     enum record_kind kind;
-    struct slice key, type, value;
-    struct slice all; /* its bytes */
+    struct slice key, content_type, value;
+    struct slice encoded; /* The whole record, as stored and as sent. */
 };
 
-/* Where the newest record of a key stands: 24 bytes a key. The key is not here,
-   and need not be: no two keys ever share so many bits of a hash that is made
-   under a secret. */
-struct entry {
+/* The hash of a key. The top bits of `primary` select the partition. */
+struct hash {
+    uint64_t primary, extra;
+};
+
+/* An index entry, which locates the newest record of a key in 24 bytes. It
+ * identifies the key by 96 bits of its hash. The hash function is keyed with a
+ * secret, so collisions do not occur in practice. */
+struct index_entry {
     uint64_t hash;
-    uint64_t at;        /* offset in the file */
-    uint32_t more;      /* bits of the hash */
-    uint32_t size : 31; /* of the record; 0: the slot is empty */
-    uint32_t large : 1; /* it is LARGE */
+    uint64_t offset;
+    uint32_t hash_extra;
+    uint32_t size : 31; /* The record's size, or 0 if the entry is empty. */
+    uint32_t is_manifest : 1;
 };
 
-/* From `at` on in the file records are newer than `version`. There is one every
-   64 KiB, to find a place in the log by its version. */
-struct mark {
-    uint64_t version, at;
+/* The hash table from keys to records; see "Log storage". */
+struct index {
+    struct index_entry *entries;
+    uint32_t home_count; /* The number of positions that keys can hash to. */
+    uint32_t capacity;   /* home_count plus the overflow area at the end. */
+    uint32_t count;      /* The number of entries in use. */
+    uint64_t live_bytes; /* The total size of the indexed records. */
 };
 
-/* The pieces of a large value, or of what may become one. */
+/* A point in a log file. All records from `offset` on are newer than `version`,
+ * and no record before `offset` is. */
+struct log_position {
+    uint64_t version, offset;
+};
+
+/* The chunks of one large value, which may still be incomplete. */
 struct upload {
-    uint64_t id;  /* a random number */
-    uint64_t key; /* hash of the key of which it is the value; 0: none */
-    uint32_t pieces, end; /* so many are there, with numbers below `end` */
-    uint64_t last;        /* version of the last piece, or of what has replaced
-                            the value; 0: it was refused */
+    uint64_t id;
+    uint64_t owner_hash; /* The key whose value this is, or 0 if none. */
+    uint32_t chunk_count;
+    uint32_t chunk_end;         /* All chunk numbers are lower than this. */
+    uint64_t last_used_version; /* The grace period starts here. */
 };
 
-/* A log: a file, and what is in memory of it. */
+/* A log file and what we keep in memory about it. */
 struct log {
-    unsigned partition;
-    char name[16]; /* of the file: 017.log, 017.new while it is made */
-    int fd;        /* -1: nothing was ever written */
-    bool fresh;    /* the name may not be on the disk */
-    /* Another number for each file, and after each cut: what was begun before,
-       a sync for one, does not count any more. */
-    uint64_t serial;
-    /* Up to this version compaction has left out records. Who has less needs
-       the whole log, and this one cannot be cut to less. */
-    uint64_t left_out;
-    bool loaded; /* all of the file was read, to know what is in it */
-    int failed;  /* errno of the disk: the next view takes this replica out */
-    bool rotten; /* a record cannot be read any more: log_damaged() */
+    unsigned partition_id;
+    char name[16];         /* "017.log", or "017.new" during compaction. */
+    int fd;                /* -1 until the first record is written. */
+    bool is_name_unsynced; /* The directory entry may not be durable yet. */
+    bool is_indexed;       /* Recovery has read the whole file. */
+    bool is_corrupt;       /* A record turned out to be unreadable. */
+    int io_error;          /* The errno of a failed write or sync, or 0. */
 
-    uint64_t synced;    /* up to this version the records are on the disk */
-    uint64_t synced_at; /* when a job for it was begun, or node_slept() */
-    bool syncing;
+    /* Increases whenever the file is replaced or truncated, so that we can
+     * recognize work, such as a sync, that was started on the old contents. */
+    uint64_t generation;
 
-    /* What is known of the records; log_forget() clears all from here on. */
-    uint64_t size;               /* where the next record goes */
-    uint64_t last;               /* version of the last record; 0: none */
-    uint64_t settled;            /* up to this version all replicas have it */
-    struct entry *table;         /* sorted by hash, with gaps: see there */
-    uint32_t slots, total, used; /* total: with those behind the last home */
-    uint64_t live;               /* bytes of the records that it points to */
-    struct mark *marks;
-    size_t mark_count;
+    /* Compaction may have removed records up to this version. */
+    uint64_t compaction_horizon;
+
+    uint64_t synced_version; /* Records up to this version are durable. */
+    bool has_job;            /* A worker is syncing or truncating the file. */
+    uint64_t job_started_at;
+
+    /* log_reset_index() clears the remaining fields. */
+    uint64_t size;           /* The file offset of the next record. */
+    uint64_t last_version;   /* 0 if the log is empty. */
+    uint64_t commit_version; /* Like Raft's commit index. */
+    struct index index;
+    struct log_position *sparse_index;
+    size_t sparse_count;
     struct upload *uploads;
     size_t upload_count;
 };
 
-/* What a node is for a partition. What moves it on: see Replication. */
-enum state {
-    NONE,   /* it is no replica, nor does the ring want it to be one */
-    OUT,    /* a new epoch has begun, and it does not take part yet */
-    CLOSED, /* all get the leader's log; requests wait */
-    OPEN    /* they have it: requests are answered */
+/* ---- Partitions; see "Replication". */
+
+enum partition_state {
+    PARTITION_UNASSIGNED, /* We are neither a replica nor a learner. */
+    PARTITION_WAITING,    /* We wait for the leases we granted to expire. */
+    PARTITION_RECOVERING, /* The logs are being made identical. */
+    PARTITION_ACTIVE      /* We serve requests. */
 };
 
-/* What a leader knows of a node that gets its log: a replica, or a guest, which
-   is to become one. */
+enum progress_state {
+    PROGRESS_DISCONNECTED, /* We are waiting for the follower's FETCH. */
+    PROGRESS_HANDSHAKE,    /* Its FETCH has arrived, and we owe it TRUNCATE. */
+    PROGRESS_STREAMING     /* We are sending it records. */
+};
+
+/* What the leader knows about one follower or learner. */
+struct progress {
+    unsigned slot;
+    bool is_learner;
+    enum progress_state state;
+    struct conn *link;         /* Where its FETCH came from, if connected. */
+    uint64_t fetch_version;    /* Its last version, according to that FETCH. */
+    uint64_t catch_up_version; /* Our last version when streaming began. */
+    uint64_t next_offset;      /* The next record to stream, in our file. */
+    uint64_t match_version;    /* It has acknowledged everything up to here. */
+    bool is_caught_up;         /* It has had every committed record. */
+    uint64_t stalled_since;    /* Reset when it advances or owes us nothing. */
+};
+
+/* The leader's state for one epoch. It stays empty on all other nodes. */
+struct leader {
+    struct progress followers[FOLLOWERS_MAX]; /* Replicas, then learners. */
+    unsigned follower_count;
+    bool is_commit_announced; /* The replicas were sent the commit version. */
+};
+
+enum follower_state {
+    FOLLOWER_DISCONNECTED, /* We need to send FETCH. */
+    FOLLOWER_HANDSHAKE,    /* We have sent FETCH and wait for TRUNCATE. */
+    FOLLOWER_STREAMING     /* We accept records. */
+};
+
+/* A follower's or learner's state for one epoch. */
 struct follower {
-    unsigned place;  /* in the view */
-    struct conn *to; /* over which it asked; NULL: it has not, or that broke */
-    uint64_t had;    /* the version of its last record when it asked; once it is
-                        sent the log, of ours at that time */
-    uint64_t at;     /* offset in our log of what it gets next; 0: not begun */
-    uint64_t has;    /* it has said that it has all up to this version */
-    uint64_t progress; /* when it last made any, or was to make none */
-    bool counts;       /* nothing is settled without this guest any more */
+    enum follower_state state;
+    struct conn *link; /* Where we sent FETCH, if connected. */
+    uint64_t next_fetch_at;
+    bool has_acked; /* We have sent an ACK since the last FETCH. */
+    uint64_t acked_match_version, acked_synced_version;
 };
 
 /* A partition, as this node sees it. */
-struct part {
-    unsigned number;
-    const struct share *share; /* what the view says of it */
+struct partition {
+    unsigned id;
+    const struct replica_set *replicas; /* Points into the current view. */
     struct log log;
-    uint64_t recent, old; /* its last version when UPLOAD_MS were last over, and
-                             the time before */
-    bool opened; /* since this process started the log was found to have all
-                   that is settled: guests may get it */
 
-    /* The epoch: from here on part_begin() begins anew with each. */
-    enum state state;
-    uint64_t since; /* when it came to that state */
+    /* This process has established that the log contains every committed
+     * record, so the log may be copied to learners. */
+    bool is_log_verified;
 
-    /* First the replicas in the order of the view, [0] the leader itself, then
-       guests. But for the place only a leader knows anything of them. */
-    struct follower followers[HOLDERS_MAX];
-    unsigned count;
-    uint64_t told; /* how far they know what is settled; UINT64_MAX: nothing */
+    /* The two latest samples of the log's last version, which is sampled every
+     * UPLOAD_GRACE_MS. Records up to old_version are at least that old. */
+    uint64_t recent_version, old_version;
 
-    /* Of all others */
-    struct conn *leader; /* whom it asked for the log; NULL: nobody */
-    bool follows;        /* the leader has said FROM: records follow */
-    uint64_t ask_next;   /* when it may ask again */
-    uint64_t said;       /* the sum of what it has said with HAVE */
+    /* The remaining fields are reset for every epoch. */
+    enum partition_state state;
+    uint64_t state_since;
+    struct leader leader;
+    struct follower follower;
 };
 
-/* ---- The view: what all nodes agree on, as it stands in etcd. */
+/* ---- The view: the cluster's configuration, which is stored in etcd. */
 
-enum status { JOINING, READY, LEAVING, FORCED }; /* out, though data is lost */
+/* A member only ever moves down this list. */
+enum member_status {
+    MEMBER_JOINING, /* It is still receiving its partitions. */
+    MEMBER_READY,
+    MEMBER_LEAVING, /* Its partitions are moving to other nodes. */
+    MEMBER_FORCED   /* It is being removed even if that loses data. */
+};
 
-/* A node, as all know it. */
+/* A node's entry in the view. */
 struct member {
-    uint64_t id;      /* of its data directory; 0: the place is free */
-    uint64_t process; /* a random number that it drew at its start */
-    char name[NAME_LIMIT + 1], zone[HOST_LIMIT + 1];
-    char host[HOST_LIMIT + 1]; /* an IPv6 address is in brackets, as in URLs */
+    uint64_t directory_id; /* Identifies its data; 0 in a free slot. */
+    uint64_t incarnation;
+    char name[NODE_NAME_MAX + 1];
+    char zone[HOST_MAX + 1];
+    char host[HOST_MAX + 1]; /* IPv6 addresses are bracketed, as in URLs. */
     unsigned port, peer_port;
-    enum status status;
+    enum member_status status;
 };
 
-/* The replicas of a partition. If they change or start again, an epoch begins.
-   */
-struct share {
-    uint64_t epoch; /* the number of the view that began it */
+/* The replicas of one partition. A new epoch begins whenever their membership
+ * or order changes, and whenever one of them restarts. */
+struct replica_set {
+    uint64_t epoch; /* The number of the view that began the epoch. */
     uint8_t count;
-    uint8_t holders[HOLDERS_MAX]; /* places in members; the leader's first */
+    uint8_t slots[REPLICA_SET_MAX]; /* slots[0] is the leader. */
 };
 
-/* What is fixed when a cluster is made. */
+/* Settings that are fixed when the cluster is created. */
 struct cluster {
-    uint64_t id, secret[2]; /* keys are hashed under the secret */
-    unsigned replicas, partitions;
+    uint64_t id;
+    uint64_t hash_secret[2];
+    unsigned replication_factor;
+    unsigned partition_count;
 };
 
 struct view {
-    uint64_t number; /* one more with each change */
+    uint64_t number; /* Incremented by every change. */
     struct cluster cluster;
-    struct member members[NODES_MAX];
-    struct share shares[RING_PARTITIONS_MAX]; /* as many as there are */
+    struct member members[NODES_MAX];                     /* By slot. */
+    struct replica_set replica_sets[RING_PARTITIONS_MAX]; /* By partition. */
+};
+
+/* Where the partitions ought to be, as computed by ring.c from the members. The
+ * replica sets in the view converge on this assignment. */
+struct ring {
+    uint8_t *slots; /* replica_count slots per partition, leader first. */
+    unsigned replica_count;
+};
+
+/* ---- Errors that a request can end in. See error_table for their texts. */
+
+enum error {
+    ERR_NONE,
+
+    /* The request is not valid HTTP. */
+    ERR_LINE_TOO_LONG,
+    ERR_HEADERS_TOO_LONG,
+    ERR_BAD_LINE_ENDING,
+    ERR_BAD_REQUEST_LINE,
+    ERR_BAD_PATH,
+    ERR_BAD_HEADER,
+    ERR_CONTROL_CHARACTER,
+    ERR_DUPLICATE_HEADER,
+    ERR_BAD_HOST,
+    ERR_BAD_CONTENT_LENGTH,
+    ERR_AMBIGUOUS_LENGTH,
+    ERR_TRANSFER_ENCODING,
+    ERR_BAD_HTTP_CHUNK,
+
+    /* The request does not fit the API. */
+    ERR_UNKNOWN_METHOD,
+    ERR_METHOD_FOR_KEY,
+    ERR_METHOD_FOR_PAGE,
+    ERR_RESERVED_PATH,
+    ERR_UNKNOWN_PATH,
+    ERR_BAD_QUERY,
+    ERR_BAD_LISTING,
+    ERR_BAD_KEY,
+    ERR_BAD_PRECONDITION,
+    ERR_CONTENT_RANGE,
+    ERR_CONTENT_ENCODING,
+    ERR_CONTENT_TYPE_TOO_LONG,
+    ERR_UNEXPECTED_BODY,
+    ERR_VALUE_TOO_LARGE,
+
+    /* The request is valid, but it could not be carried out. */
+    ERR_PRECONDITION_FAILED,
+    ERR_RANGE_NOT_SATISFIABLE,
+    ERR_CORRUPT_VALUE,
+    ERR_DISK_FULL,
+    ERR_DISK_FAILED,
+    ERR_UPLOAD_INCOMPLETE,
+    ERR_NO_LOCAL_COPY,
+    ERR_REPLICA_UNREACHABLE,
+    ERR_UNAVAILABLE,
+    ERR_OUTCOME_UNKNOWN,
+
+    /* This node is not ready. */
+    ERR_RECOVERING,
+    ERR_NOT_A_MEMBER,
+    ERR_CATCHING_UP,
+    ERR_STOPPING,
+
+    /* A node cannot be decommissioned. */
+    ERR_BAD_SECRET,
+    ERR_UNKNOWN_NODE,
+    ERR_LAST_NODE,
+    ERR_NODE_HAS_DATA
 };
 
 /* ---- Connections. */
 
-enum method { GET, HEAD, PUT, POST, DELETE, PATCH, OPTIONS, TRACE, CONNECT };
+enum http_method {
+    HTTP_GET,
+    HTTP_HEAD,
+    HTTP_PUT,
+    HTTP_POST,
+    HTTP_DELETE,
+    HTTP_UNSUPPORTED, /* A standard method that we do not implement. */
+    HTTP_UNKNOWN
+};
 
-/* What a message's head says, as far as it matters; slices point into it. Which
-   field of the header is where: http_fields. */
+/* A parsed request line and the headers that we use. The slices point into the
+ * text that was parsed. The slice of an absent header has a NULL pointer. */
 struct http {
-    enum method method; /* behind CONNECT: unknown */
-    struct slice line, path, query;
-    struct slice host, content_length, type, connection, expectation, transfer,
-        if_match, if_none_match, range, if_range, authorization, encoding, span;
-    int minor;              /* of HTTP/1.x */
-    uint64_t length;        /* of the body, or its chunk: what is to come */
-    uint64_t limit, cursor; /* of a listing: how many keys, and from where on */
-    bool chunked, keep, expect;
+    enum http_method method;
+    int minor_version; /* The x in HTTP/1.x. */
+    struct slice request_line, path, query;
+    struct slice host, connection, expect, authorization;
+    struct slice content_length, content_type, content_encoding, content_range;
+    struct slice transfer_encoding;
+    struct slice if_match, if_none_match, range, if_range;
+
+    /* These are derived from the headers. */
+    uint64_t body_length; /* 0 if the body is chunked. */
+    bool is_chunked, is_keep_alive, expects_continue;
+};
+
+/* What a request's method and URL refer to; see "Routes". */
+enum route {
+    ROUTE_KEY,
+    ROUTE_LISTING,
+    ROUTE_PAGE,
+    ROUTE_REPLICAS,
+    ROUTE_DECOMMISSION
+};
+
+enum client_state {
+    CLIENT_HEADERS,  /* We are reading the request line and the headers. */
+    CLIENT_BODY,     /* We are reading the body or executing the request. */
+    CLIENT_DOWNLOAD, /* We are sending a large value, chunk by chunk. */
+    CLIENT_LISTING   /* We are collecting keys, partition by partition. */
+};
+
+/* One page of a listing. */
+struct listing {
+    struct buf prefix;
+    uint64_t limit;  /* The number of keys that the client asked for. */
+    uint64_t cursor; /* The hash to continue at; 0 at both ends of the range. */
+    uint64_t lines_wanted;
+    uint64_t started_at;
+    struct buf page;
+};
+
+/* The state of a connection from a client. */
+struct client {
+    enum client_state state;
+    bool has_pending_request; /* It is waiting for a struct request. */
+    bool is_paused;           /* It resumes when its socket is writable. */
+    bool has_sent_eof;        /* It will send no more requests. */
+    bool is_closing;          /* We have queued our last response. */
+
+    /* The headers of the current request. */
+    uint64_t header_wait_since;
+    size_t scanned_bytes; /* Input that was searched for their end. */
+    struct buf headers;
+    struct http http;
+    enum route route;
+    struct buf key; /* Percent-decoded. */
+
+    /* Its body, of which we hold at most CHUNK_SIZE bytes at a time. */
+    size_t body_bytes;       /* Decoded, at the front of the input buffer. */
+    uint64_t expected_bytes; /* Still to come in the body or its HTTP chunk. */
+    bool is_body_complete;
+
+    /* The value that is being stored or sent. */
+    uint64_t upload_id;    /* 0 unless it is a large value. */
+    uint64_t value_offset; /* The next byte to store or send. */
+    uint64_t value_end;    /* The end of the range to send. */
+
+    struct listing listing;
+};
+
+/* A link is a connection between two nodes; see "Heartbeats and leases". */
+enum link_kind { LINK_HEARTBEAT, LINK_DATA, LINK_KINDS };
+
+/* The other end of a link. */
+struct remote {
+    enum link_kind link_kind;
+    unsigned slot;        /* NO_SLOT if that node is not in our view. */
+    uint64_t incarnation; /* On an inbound link, set once HELLO has arrived. */
 };
 
 enum conn_kind {
-    CLIENTS, /* a listener, for clients */
-    NODES,   /* a listener, for nodes */
-    WAKE,    /* the pipe through which jobs come back */
-    CLIENT,
-    ETCD,
-    LINK, /* to another node; this one has opened it */
-    PEER  /* from another node */
-};
-/* What is to be done next for a client; see client_step(). */
-enum client_state {
-    HEADS,  /* the head of a request is read */
-    BODIES, /* ...and its body; a large one is stored on the way, in pieces */
-    SENDS,  /* the pieces of a large value go out */
-    LISTS   /* keys are gathered for a page */
+    CONN_CLIENT_LISTENER,
+    CONN_PEER_LISTENER,
+    CONN_JOB_PIPE, /* Workers return finished jobs through this pipe. */
+    CONN_CLIENT,
+    CONN_ETCD,
+    CONN_LINK_OUTBOUND,
+    CONN_LINK_INBOUND
 };
 
-/* BEATS has heartbeats and views only; LOGS has all. */
-enum link_kind { BEATS, LOGS, LINKS };
-
+/* Anything that the event loop polls. */
 struct conn {
     enum conn_kind kind;
     int fd;
-    unsigned index; /* in node->conns */
-    bool active;    /* the end of the turn looks at it */
-    bool dead;      /* ...and frees it */
-    bool ending;    /* the last answer is there: what still comes is dropped */
-    bool closed;    /* the other end has said all */
-    bool up;        /* bytes could be sent */
-    uint64_t began; /* since when the head of a request is waited for */
-    uint64_t moved; /* when bytes last came or went */
-    uint64_t heard; /* when they last came */
+    unsigned poll_index; /* Its position in loop.conns and loop.polls. */
+    bool is_scheduled;   /* It is in loop.scheduled. */
+    bool is_established;
+    bool is_dead; /* It will be freed at the end of this iteration. */
+    uint64_t last_io_at, last_received_at;
     struct buf in, out;
-
-    /* CLIENT */
-    enum client_state state;
-    bool busy;        /* a request waits for its answer */
-    bool full;        /* it goes on when more can be sent */
-    size_t scanned;   /* so much of `in` has no end of a head */
-    struct buf head;  /* of the request that is done, and... */
-    struct http http; /* ...what it says */
-    struct buf key;   /* decoded; of a listing the prefix */
-    size_t body;      /* bytes of it, up to a block, with which `in` begins */
-    bool last;        /* no more of the body comes */
-    uint64_t upload;  /* of a large value; 0: it is none */
-    uint64_t at, end; /* so much of it was stored, or sent; where that ends */
-    struct buf page;  /* LISTS: what there is, */
-    uint64_t since;   /* when it began, */
-    uint64_t limit;   /* and how many keys still fit */
-
-    /* LINK and PEER */
-    enum link_kind link;
-    uint64_t id;    /* PEER: of the process there; 0: it has not said */
-    unsigned place; /* its place in the view; NODES_MAX: it has none */
+    struct client client; /* Only for CONN_CLIENT. */
+    struct remote remote; /* Only for the two kinds of link. */
 };
 
-/* An address that may have to be looked up. */
+/* A host and port, and the address that they currently resolve to. */
 struct endpoint {
-    char host[HOST_LIMIT + 1];
+    char host[HOST_MAX + 1];
     unsigned port;
     struct sockaddr_storage address;
-    socklen_t n;    /* 0: not known */
-    bool looking;   /* a job looks it up */
-    unsigned tried; /* of its addresses; 0: all of them */
+    socklen_t address_len; /* 0 if the host has to be resolved. */
+    unsigned next_address; /* Which of the host's addresses to use next. */
+    bool is_resolving;
 };
 
-/* What a node has. */
-struct figures {
+/* What a node says about itself in its heartbeat replies. */
+struct node_report {
     uint64_t keys, bytes;
-    char trouble[TEXT_MAX]; /* with its disk; empty: there is none */
+    bool is_disk_full;
+    bool declines_leadership;            /* Other replicas should lead. */
+    char disk_problem[MESSAGE_TEXT_MAX]; /* Empty if there is none. */
 };
 
-/* What is known of another node beside the view. */
+/* What we know about another node, apart from its entry in the view. */
 struct peer {
     struct endpoint endpoint;
-    struct conn *links[LINKS];
-    uint64_t retry[LINKS]; /* when to connect again */
-    uint64_t linked;       /* when there last was a connection for logs */
-    uint64_t heard;        /* when it last answered a heartbeat, or came in, */
-    uint64_t excused;      /* ...or, if both are equal, when this node woke */
-    bool gone;             /* its port refuses: the process has ended */
-    uint64_t lease, gave;  /* until then this node has a lease from it, and it
-                              may have one from this node */
-    uint64_t view;         /* the number of the view that it has; 0: unknown */
-    uint64_t flags;        /* ALIVE_..., as it has said last */
-    struct figures figures;
-    enum status leaves; /* LEAVING, FORCED: a client here wants it out */
+    struct conn *links[LINK_KINDS];
+    uint64_t reconnect_at[LINK_KINDS];
+    uint64_t data_link_seen_at;
+
+    uint64_t last_heard_at;
+    uint64_t excused_at; /* See loop_excuse_peers(). */
+    bool has_exited;     /* Its port rejects connections. */
+
+    uint64_t lease_held_until;    /* The lease that it has granted to us. */
+    uint64_t lease_granted_until; /* The lease that we have granted to it. */
+    uint64_t view_number;         /* 0 until we have heard from it. */
+    struct node_report report;
+
+    /* MEMBER_LEAVING or MEMBER_FORCED if an operator asked us to remove it. */
+    enum member_status requested_status;
 };
 
-/* ---- A request on a key, wherever it came in: see the chapter Requests. */
+/* ---- Requests; see "Request processing". */
 
-enum request_kind { READ, WRITE, LIST };
+enum request_kind { REQUEST_READ, REQUEST_WRITE, REQUEST_LIST };
+
 enum request_state {
-    FRESH,   /* nothing was done yet; from WRITTEN on something may be */
-    DECIDED, /* the answer is known, and true when `version` is settled */
-    WRITTEN, /* likewise, and `version` is its own record */
-    SENT     /* another node does it */
+    REQUEST_NEW,       /* Nothing has been done yet. */
+    REQUEST_EVALUATED, /* We know the outcome, and have written nothing. */
+    REQUEST_APPENDED,  /* We have appended its record to the log. */
+    REQUEST_FORWARDED  /* We have sent it to another node. */
 };
 
+/* What a request will return, once that is safe to reveal. */
+struct request_outcome {
+    unsigned status;
+    enum error error;         /* If set, this overrides the status. */
+    unsigned full_disk_slot;  /* The node to name in ERR_DISK_FULL. */
+    struct index_entry entry; /* The record that a read returns, if any. */
+    uint64_t version;         /* The outcome holds once this is committed. */
+    uint64_t log_generation;  /* The log that it is based on. */
+};
+
+/* Our attempts to have another node execute a request. */
+struct forwarding {
+    uint64_t id; /* Matches the response to the latest attempt. */
+    struct conn *link;
+    unsigned attempts;
+    uint64_t retry_at;
+};
+
+/* One operation on one partition. */
 struct request {
     enum request_kind kind;
     enum request_state state;
-    struct conn *from; /* a client, or a node that has passed it on; NULL: it
-                          was closed meanwhile */
-    struct slice body; /* of a node's, while it is looked at for the first
-                          time; of a client's see client_asks() */
-    uint64_t id;       /* of who passes it on, this node or the other */
-    uint64_t hash[2];  /* of the key; LIST: where to begin, how many */
-    unsigned partition;
-    bool piece;          /* of a large value: it may be done twice */
-    bool large;          /* its body is, or what it asks for */
-    unsigned status;     /* of the answer */
-    const char *refusal; /* WRITE: this instead; NULL: it is none */
-    uint64_t version;
-    uint64_t serial;       /* of the log by which it was DECIDED */
-    struct entry found;    /* READ: the newest record then */
-    uint64_t until, again; /* the end of its patience; the next try */
-    struct conn *to;       /* SENT: over which */
-    unsigned tries;        /* at other nodes */
+    unsigned partition_id;
+    struct hash hash;                 /* The key to read or write. */
+    uint64_t list_cursor, list_lines; /* The keys to list. */
+    bool is_chunk;                    /* It transfers part of a large value. */
+    bool is_bulk;                     /* The request or response is large. */
+    uint64_t deadline;
+
+    /* The client or link that awaits the result, or NULL if none does now. */
+    struct conn *origin;
+
+    /* If the origin is a link, these come from its message. The body is valid
+     * only during the first call of request_step(). */
+    uint64_t origin_id;
+    struct slice origin_body;
+
+    struct request_outcome outcome;
+    struct forwarding forwarding;
 };
 
-/* ---- What blocks, and is given away. */
+/* ---- The node. */
 
-struct job {
-    int fd;       /* to be synced, if `serial` is set, and closed; -1: a name is
-                   looked up */
-    bool names;   /* the directory as well, since the file has a new name */
-    uint64_t cut; /* then the file is made so long; 0: it stays */
-    unsigned partition;
-    uint64_t serial, version; /* of the log, when this was asked for */
-    /* Of a name: where the loop puts it; what is asked, and found. */
-    struct endpoint *endpoint, found;
-    int error;
-};
-
+/* The command line; see flag_table. */
 struct flags {
-    const char *name, *host, *listen, *data, *initial_cluster, *etcd, *zone;
+    const char *name, *host, *listen, *zone, *data_path;
+    const char *initial_cluster, *etcd;
     const char *sync, *secret_file, *dump;
-    uint64_t port, peer_port, replicas, partitions, max_value;
+    uint64_t port, peer_port, max_value;
+    uint64_t replicas, partitions; /* 0 if not given. */
     bool add, accept_damage, debug, help, version;
 };
 
-#define STATUSES 600
+/* The file system that holds the data directory. */
+struct disk_state {
+    int directory_fd;
+    uint64_t free_bytes;
+    uint64_t headroom_bytes; /* Must stay free for compaction and deletes. */
+    bool is_full;
+    uint64_t slow_until; /* We avoid being a replica until then. */
+    int reserve_fd;      /* A file that we shrink when space runs out. */
+    uint64_t reserve_bytes;
+};
+
+struct recovery {
+    unsigned next_partition; /* All earlier logs have been indexed. */
+    bool is_startup_done;
+};
+
+/* A node compacts one log at a time. */
+struct compaction {
+    struct partition *partition; /* NULL if no compaction is running. */
+    struct log copy;             /* The file that will replace its log. */
+    uint64_t offset;             /* The next record to examine in the log. */
+    bool has_reached_end;        /* The scan has reached the end once. */
+    uint64_t appended_bytes;     /* To any log, since the previous batch. */
+    unsigned next_candidate;     /* A round-robin cursor over the partitions. */
+};
+
+/* The state of "Reconfiguration". */
+struct planner {
+    struct view *proposal;  /* What we think the next view should be. */
+    uint64_t promote_after; /* Delays promotions in order to batch them. */
+};
+
+enum etcd_problem {
+    ETCD_OK,
+    ETCD_UNREACHABLE,
+    ETCD_TIMEOUT,
+    ETCD_BAD_RESPONSE,
+    ETCD_VIEW_MISSING
+};
+
+struct etcd_server {
+    struct endpoint endpoint;
+    enum etcd_problem problem;
+};
+
+/* Our client for etcd, which makes one call at a time. */
+struct etcd {
+    struct etcd_server servers[ETCD_SERVERS_MAX];
+    unsigned server_count; /* 0 on a standalone node. */
+    unsigned current;      /* The server of the latest call. */
+    struct conn *conn;
+    bool is_calling;
+    bool is_swap; /* The latest call tries to change the view. */
+    uint64_t call_started_at, last_response_at, next_poll_at;
+    enum etcd_problem problem; /* As reported in our log and metrics. */
+    uint64_t view_revision;    /* etcd's own version number for the view. */
+};
+
+/* The etcd process that this node runs, if any. */
+struct sidecar {
+    unsigned server; /* Its index in etcd.servers. */
+    pid_t pid;
+    int lifeline_fd; /* The sidecar is killed when this pipe is closed. */
+};
+
+/* Jobs travel as pointers through two pipes. Whichever thread has read the
+ * pointer owns the job. */
+struct workers {
+    int job_pipe[2], result_pipe[2];
+    pthread_mutex_t read_lock; /* Lets one worker at a time read job_pipe. */
+};
+
+/* The requests that could not be completed at once. */
+struct request_queue {
+    struct request *items;
+    size_t count;
+    uint64_t last_forwarding_id;
+    uint64_t sweep_started_at; /* When requests_step() was last called. */
+};
+
+struct loop {
+    struct conn **conns;
+    struct pollfd *polls; /* In the same order as conns. */
+    unsigned conn_count, conn_limit;
+    unsigned hot_count; /* See loop_poll(). */
+    uint64_t last_full_poll_at;
+    struct conn **scheduled; /* To be visited at the end of the iteration. */
+    size_t scheduled_count;
+    bool is_partition_scheduled[RING_PARTITIONS_MAX];
+
+    bool has_more_work;   /* The next poll() must not block. */
+    bool wants_fast_tick; /* Something is waiting for the next tick. */
+    uint64_t last_tick_at, next_heartbeat_at, next_housekeeping_at;
+    uint64_t versions_sampled_at;
+
+    uint64_t stopping_since;  /* 0 unless we are shutting down. */
+    unsigned idle_iterations; /* Counted only during shutdown. */
+};
+
+struct stats {
+    uint64_t responses[STATUS_LIMIT]; /* By HTTP status. */
+    uint64_t longest_iteration_ms, longest_iteration_at;
+    uint64_t hello_rejected_at;
+};
 
 struct node {
     struct flags flags;
-    char secret[256];   /* of -secretFile */
-    bool always;        /* -sync always */
-    struct member self; /* this node as a view should have it */
+    char secret[256]; /* The contents of -secretFile. */
+    bool sync_always;
+    uint64_t now; /* The time of the current iteration. */
 
-    /* The directory */
-    int directory;          /* synced, new files are found again in it */
-    struct cluster cluster; /* its own, until it has joined one */
-    bool known;             /* the file `node` is up to date */
-    bool joined; /* it was in a cluster, and never runs alone again */
+    /* Our identity, most of which is kept in the file "node". */
+    struct member self;
+    struct cluster cluster;
+    bool is_identity_saved;
+    bool has_joined_cluster; /* If so, we can never run standalone again. */
 
-    /* Its disk, in bytes */
-    uint64_t free;       /* what is left of it */
-    uint64_t kept;       /* of that, for the copy of a log, and for deletions */
-    bool full;           /* no more than that is left: see room_note() */
-    uint64_t slow_until; /* its disk was too slow: it becomes no replica before
-                            then, unless another one is away */
-    int reserve;         /* a file that takes room, of which... */
-    uint64_t reserved;   /* ...so much can be given back: room_give() */
+    /* The cluster. */
+    struct view *view; /* NULL until we have adopted one. */
+    unsigned my_slot;
+    uint64_t member_since;
+    bool has_been_ready;
+    struct ring ring;
 
-    /* The view; NULL until there is one */
-    struct view *view, *next; /* next: what it should be */
-    unsigned me;              /* this process's place in it; NODES_MAX: none */
-    uint64_t enter_at;        /* it enters no epoch before then: until leases
-                                 are over that were given, and are not in
-                                 `peers` */
-    uint8_t *ring;            /* who should have what: `copies` places in the
-                                 view for each partition, the leader's first */
-    unsigned copies;
-    struct peer peers[NODES_MAX + 1]; /* by place; the last: of who has none */
+    /* By slot. Our own entry holds only our report. There is an entry for
+     * NO_SLOT so that the report has a place before we have joined. */
+    struct peer peers[NODES_MAX + 1];
 
-    /* The partitions */
-    struct part *parts;
-    uint8_t *touched; /* by partition: part_step() is to look at it */
-    unsigned partitions;
-    unsigned loading; /* the logs before this one were read */
-    bool loaded;      /* all were, once */
-    uint64_t serials; /* the last that a log got */
+    /* Leases that `peers` does not record may be valid until then. They were
+     * granted by our previous incarnation or to a peer's previous one. */
+    uint64_t untracked_leases_until;
 
-    /* Compaction */
-    struct part *compacting; /* NULL: there is none */
-    struct log copy;         /* of its log, to take its place */
-    unsigned compact_at;     /* where to look for another one, of partitions */
-    uint64_t compacted_to;   /* the offset of the next record to look at */
-    uint64_t written;        /* bytes that all logs took since that moved */
-    uint64_t compacted_last; /* version of the last record when the end was
-                                first reached; 0: not yet */
+    struct partition *partitions;
+    unsigned partition_count;
+    uint64_t last_log_generation;
 
-    /* The way of jobs there and back: two pipes, through which pointers go. Who
-       has read one owns it. */
-    int todo[2], done[2];
-    pthread_mutex_t todo_lock; /* of the threads, to read */
+    struct disk_state disk;
+    struct recovery recovery;
+    struct compaction compaction;
+    struct planner planner;
+    struct etcd etcd;
+    struct sidecar sidecar;
+    struct workers workers;
+    struct request_queue requests;
+    struct loop loop;
+    struct stats stats;
 
-    /* etcd: who is asked, and what is known */
-    struct endpoint etcds[ETCDS_MAX];
-    const char *etcd_away[ETCDS_MAX]; /* why it did not answer; NULL: it did */
-    unsigned etcd_count, etcd_at;
-    unsigned etcd_own; /* the one beside this node, if there is one: */
-    pid_t sidecar;     /* its process; 0: it does not run */
-    int sidecar_ends;  /* a pipe: it does when this is closed */
-    struct conn *etcd;
-    uint64_t etcd_sent;       /* when the call began; 0: there is none */
-    bool etcd_swaps;          /* it is to change the view */
-    uint64_t etcd_next;       /* when the next one may, if there is no haste */
-    uint64_t etcd_heard;      /* when one last answered well */
-    const char *etcd_trouble; /* NULL: none */
-    uint64_t revision;        /* of the view there, as etcd counts */
+    /* These are reused to save allocations. A function that leaves a result in
+     * one of them takes it as an argument. */
+    struct buf read_buffer;  /* For records read from a log. */
+    struct buf write_buffer; /* For the record of a client's write. */
+    uint8_t receive_buffer[READ_SIZE];
 
-    /* The loop */
-    /* The time as of this turn; when the last tick was, and the last heartbeat;
-       when node_second() is due, and when part->old was last set. */
-    uint64_t now, ticked, beaten, second, aged;
-    struct conn **conns;
-    struct pollfd *polls; /* the same order */
-    unsigned conn_count, conns_max;
-    unsigned hot;         /* conns that are polled in each turn */
-    uint64_t looked;      /* when the others were polled as well */
-    struct conn **active; /* what the end of the turn looks at */
-    size_t active_count;
-    struct request *waiting; /* what could not be answered at once */
-    size_t waiting_count;
-    uint64_t reading; /* when requests_step() last began */
-    uint64_t request_ids;
-    uint64_t warned;         /* when a node was last refused */
-    struct buf record, text; /* scratch, for one record and one answer */
-    char refusal[TEXT_MAX];  /* likewise: one that names a node */
-    struct buf fields;       /* of the next answer: each begins a line */
-    struct buf window;       /* what was read last of a log */
-    uint8_t inbox[READ_SIZE];
-    char date[80];       /* what follows a status: a blank, and two fields */
-    bool at_once;        /* there is more to do at once */
-    bool soon;           /* ...or in a moment */
-    bool was_ready;      /* it once had all it should, or a full disk */
-    uint64_t stopping;   /* since when; 0: it is not */
-    unsigned idle;       /* turns without work since then */
-    uint64_t longest;    /* turn, and... */
-    uint64_t longest_at; /* ...when it was: it counts for a minute */
-
-    /* Counted since the start, for /_metrics */
-    uint64_t answers[STATUSES];
+    char http_date[32]; /* The Date header, updated once a second. */
 };
 
-/* The node that this process is. */
 static struct node *node;
 
-/* --------------------------------------------------------------- Small tools
+/* ----------------------------------------------------------------- Utilities
  *
- * Two kinds of failure. What a client, another node or the disk does is an
- * answer that the caller looks at. Without memory, or with an invariant broken,
- * the process ends at once: better no node than one that goes on wrongly.
+ * Bad input from a client, a peer or the disk is an ordinary error, which is
+ * returned to the caller. Running out of memory or violating an invariant
+ * aborts the process, because the cluster copes with a crashed node much better
+ * than with one that misbehaves.
  */
-
-static volatile sig_atomic_t signals; /* to end */
-
-/* Milliseconds of a clock that nobody sets, but that stands still while the
-   machine sleeps. The time of day may be wrong by years. */
-static uint64_t now_ms(void) {
-    struct timespec t;
-
-    clock_gettime(CLOCK_MONOTONIC, &t);
-    return (uint64_t)t.tv_sec * 1000 + (uint64_t)t.tv_nsec / 1000000;
-}
-
-/* Writes a line to stderr, if that can be done at once: a log that nobody reads
-   must not stop the node, and loses lines instead. An event has the UTC time, a
-   level, and text with key=value; level NULL: the text is all. */
-static void __attribute__((format(printf, 2, 3)))
-say(const char *level, const char *format, ...) {
-    struct pollfd fd = {STDERR_FILENO, POLLOUT, 0};
-    char text[1200] = "";
-    size_t n = 0;
-
-    if (level != NULL) {
-        struct timespec t;
-        struct tm tm = {0};
-
-        clock_gettime(CLOCK_REALTIME, &t);
-        gmtime_r(&t.tv_sec, &tm);
-        n = strftime(text, 40, "%Y-%m-%dT%H:%M:%S", &tm);
-        n += (size_t)snprintf(text + n, 40, ".%03ldZ %s ", t.tv_nsec / 1000000,
-                              level);
-    }
-    va_list args;
-    va_start(args, format);
-    vsnprintf(text + n, sizeof text - n - 1, format, args);
-    va_end(args);
-    for (n = 0; text[n] != '\0'; n++)
-        if ((unsigned char)text[n] < ' ' || text[n] == 127)
-            text[n] = '?';
-    text[n] = '\n';
-    if (poll(&fd, 1, 0) == 1 && write(STDERR_FILENO, text, n + 1) < 0)
-        return; /* there is nobody to tell */
-}
-
-/* Ends a process that cannot go on: its exit code, and a line that says why. */
-#define give_up(code, ...) (say(NULL, "estoraje: " __VA_ARGS__), exit(code))
-
-static void __attribute__((noreturn)) die(const char *what) {
-    say("fatal", "%s", what);
-    abort();
-}
-
-/* Memory that must be had: p made larger, or new if it is NULL. */
-static void *memory(void *p, size_t count, size_t size) {
-    p = count < SIZE_MAX / size ? realloc(p, count * size) : NULL;
-    if (p == NULL)
-        die("out of memory");
-    return p;
-}
-
-static void *memory_zeroed(size_t count, size_t size) {
-    return memset(memory(NULL, count, size), 0, count * size);
-}
-
-/* Room in an array for one more than its n elements. It is made twice as large
-   whenever n is a power of two, so nobody has to remember how many fit. */
-static void *array_room(void *p, size_t n, size_t size) {
-    return (n & (n - 1)) != 0 ? p : memory(p, n > 0 ? 2 * n : 1, size);
-}
-
-/* A random number that nobody can guess. 0 stands for none; it would come once
-   in 2^64 times. */
-static uint64_t random_id(void) {
-    int fd = open("/dev/urandom", O_RDONLY | O_CLOEXEC);
-    uint64_t id;
-
-    if (read(fd, &id, sizeof id) != sizeof id)
-        die("cannot read /dev/urandom");
-    close(fd);
-    return id;
-}
 
 static uint64_t min(uint64_t a, uint64_t b) {
     return a < b ? a : b;
@@ -716,571 +828,939 @@ static uint64_t max(uint64_t a, uint64_t b) {
     return a > b ? a : b;
 }
 
-/* ---- Bytes. What comes from the network or the disk is pointer and length,
- * never a string. Integers there are little-endian, whatever the machine;
- * compilers make one load of the shifts below. */
+static bool is_power_of_two(uint64_t n) {
+    return n > 0 && (n & (n - 1)) == 0;
+}
+
+/* Return the monotonic time in milliseconds. Setting the system time does not
+ * affect this clock, but it may stand still while the machine is suspended. */
+static uint64_t now_ms(void) {
+    struct timespec now;
+
+    clock_gettime(CLOCK_MONOTONIC, &now);
+    return (uint64_t)now.tv_sec * 1000 + (uint64_t)now.tv_nsec / 1000000;
+}
+
+static bool node_is_stopping(void) {
+    return node->loop.stopping_since != 0;
+}
+
+static bool node_is_standalone(void) {
+    return node->etcd.server_count == 0;
+}
+
+/* ---- Logging to stderr. */
+
+/* Write one line to stderr, with control characters replaced by "?". Drop the
+ * line if writing would block, so that a stuck reader cannot stall the node. */
+static void stderr_write(const char *prefix, const char *format, va_list args) {
+    struct pollfd output = {.fd = STDERR_FILENO, .events = POLLOUT};
+    char line[1200];
+    size_t len = (size_t)snprintf(line, sizeof line, "%s", prefix);
+
+    vsnprintf(line + len, sizeof line - len, format, args);
+    for (len = 0; line[len] != '\0'; len++)
+        if (iscntrl((unsigned char)line[len]))
+            line[len] = '?';
+    line[len++] = '\n';
+    if (poll(&output, 1, 0) != 1)
+        return;
+    ssize_t written = write(STDERR_FILENO, line, len);
+    (void)written; /* There is nowhere to report a failure. */
+}
+
+/* Print a line without a timestamp. */
+static void PRINTF_LIKE print_line(const char *prefix, const char *format,
+                                   ...) {
+    va_list args;
+
+    va_start(args, format);
+    stderr_write(prefix, format, args);
+    va_end(args);
+}
+
+/* Log an event, preceded by the UTC time and the level, which is "debug",
+ * "info", "warning", "error" or "fatal". */
+static void PRINTF_LIKE server_log(const char *level, const char *format, ...) {
+    struct timespec now;
+    struct tm utc = {0};
+    char date[32], prefix[64];
+    va_list args;
+
+    clock_gettime(CLOCK_REALTIME, &now);
+    gmtime_r(&now.tv_sec, &utc);
+    strftime(date, sizeof date, "%Y-%m-%dT%H:%M:%S", &utc);
+    snprintf(prefix, sizeof prefix, "%s.%03ldZ %s ", date,
+             now.tv_nsec / 1000000, level);
+    va_start(args, format);
+    stderr_write(prefix, format, args);
+    va_end(args);
+}
+
+/* The exit code for a bad command line and for a decommissioned node. It tells
+ * a supervisor that starting the node again would not help. */
+#define EXIT_NO_RESTART 2
+
+/* Explain to the operator why this node cannot continue, and exit. */
+static void NORETURN PRINTF_LIKE exit_with(int code, const char *format, ...) {
+    va_list args;
+
+    va_start(args, format);
+    stderr_write("estoraje: ", format, args);
+    va_end(args);
+    exit(code);
+}
+
+static void NORETURN panic(const char *reason) {
+    server_log("fatal", "%s", reason);
+    abort();
+}
+
+/* ---- Memory and random numbers. */
+
+/* Like realloc() for an array, but never returns NULL. */
+static void *xrealloc(void *array, size_t count, size_t size) {
+    void *resized = NULL;
+
+    if (count < SIZE_MAX / size)
+        resized = realloc(array, count * size);
+    if (resized == NULL)
+        panic("out of memory");
+    return resized;
+}
+
+static void *xcalloc(size_t count, size_t size) {
+    return memset(xrealloc(NULL, count, size), 0, count * size);
+}
+
+/* Make space for one more element in an array that holds `count`. The array
+ * doubles whenever the count is a power of two, so it needs no capacity
+ * field. */
+static void *array_grow(void *array, size_t count, size_t size) {
+    if (count == 0)
+        return xrealloc(array, 1, size);
+    if (is_power_of_two(count))
+        return xrealloc(array, 2 * count, size);
+    return array;
+}
+
+/* Return an unpredictable number. Callers use 0 to mean "no id", and accept the
+ * 1 in 2^64 chance of drawing it. */
+static uint64_t random_id(void) {
+    int fd = open("/dev/urandom", O_RDONLY | O_CLOEXEC);
+    uint64_t id;
+
+    if (read(fd, &id, sizeof id) != sizeof id)
+        panic("cannot read /dev/urandom");
+    close(fd);
+    return id;
+}
+
+/* ---- Integers on disk and on the wire, which are little-endian. */
+
+static uint16_t get16(const uint8_t *p) {
+    return (uint16_t)(p[0] | p[1] << 8);
+}
 
 static uint32_t get32(const uint8_t *p) {
-    return (uint32_t)p[0] | (uint32_t)p[1] << 8 | (uint32_t)p[2] << 16 |
-           (uint32_t)p[3] << 24;
+    return (uint32_t)get16(p) | (uint32_t)get16(p + 2) << 16;
 }
 
 static uint64_t get64(const uint8_t *p) {
     return (uint64_t)get32(p) | (uint64_t)get32(p + 4) << 32;
 }
 
-static void put32(uint8_t *p, uint32_t x) {
-    for (int i = 0; i < 4; i++)
-        p[i] = (uint8_t)(x >> 8 * i);
+static void put16(uint8_t *p, uint16_t value) {
+    p[0] = (uint8_t)value;
+    p[1] = (uint8_t)(value >> 8);
 }
 
-static void put64(uint8_t *p, uint64_t x) {
-    put32(p, (uint32_t)x);
-    put32(p + 4, (uint32_t)(x >> 32));
+static void put32(uint8_t *p, uint32_t value) {
+    for (int i = 0; i < 4; i++)
+        p[i] = (uint8_t)(value >> 8 * i);
 }
+
+static void put64(uint8_t *p, uint64_t value) {
+    put32(p, (uint32_t)value);
+    put32(p + 4, (uint32_t)(value >> 32));
+}
+
+static uint64_t checksum(const void *data, size_t len, uint64_t seed) {
+    const uint64_t secret[2] = {seed, 0};
+    uint64_t hash[2];
+
+    ring_hash(data, len, secret, hash);
+    return hash[0];
+}
+
+/* ---- Slices. Input is never assumed to be NUL-terminated. */
+
+static const struct slice empty_slice;
 
 static struct slice slice_of(const char *text) {
     return (struct slice){(const uint8_t *)text, strlen(text)};
 }
 
-static bool slice_is(struct slice s, const char *text) {
-    return s.n == strlen(text) && (s.n == 0 || memcmp(s.p, text, s.n) == 0);
+static bool slice_has_prefix(struct slice s, struct slice prefix) {
+    if (prefix.len == 0)
+        return true;
+    return s.len >= prefix.len && memcmp(s.data, prefix.data, prefix.len) == 0;
 }
 
-/* The same without regard to the case of ASCII letters. */
-static bool slice_is_nocase(struct slice s, const char *text) {
-    return s.n == strlen(text) &&
-           (s.n == 0 || strncasecmp((const char *)s.p, text, s.n) == 0);
+static bool slice_starts_with(struct slice s, const char *text) {
+    return slice_has_prefix(s, slice_of(text));
 }
 
-static bool slice_begins(struct slice s, const char *text) {
-    size_t n = strlen(text);
-
-    return s.n >= n && memcmp(s.p, text, n) == 0;
+static bool slice_equals(struct slice s, const char *text) {
+    return s.len == strlen(text) && slice_starts_with(s, text);
 }
 
-/* The slice without its first n bytes. */
-static struct slice slice_skip(struct slice s, size_t n) {
-    return (struct slice){s.p + n, s.n - n};
-}
-
-/* Cuts off what stands before the first c; false: there is none. */
-static bool slice_cut(struct slice *rest, int c, struct slice *before) {
-    const uint8_t *at = rest->n > 0 ? memchr(rest->p, c, rest->n) : NULL;
-
-    if (at == NULL)
+static bool slice_equals_nocase(struct slice s, const char *text) {
+    if (s.len != strlen(text))
         return false;
-    *before = (struct slice){rest->p, (size_t)(at - rest->p)};
-    *rest = slice_skip(*rest, before->n + 1);
+    return s.len == 0 || strncasecmp((const char *)s.data, text, s.len) == 0;
+}
+
+/* Return the slice without its first `len` bytes. */
+static struct slice slice_skip(struct slice s, size_t len) {
+    return len == 0 ? s : (struct slice){s.data + len, s.len - len};
+}
+
+/* Split `rest` at its first separator: store the part before it in `first`, and
+ * keep the part after it. Return false, changing nothing, if there is none. */
+static bool slice_split(struct slice *rest, int separator,
+                        struct slice *first) {
+    if (rest->len == 0)
+        return false;
+    const uint8_t *found = memchr(rest->data, separator, rest->len);
+    if (found == NULL)
+        return false;
+    *first = (struct slice){rest->data, (size_t)(found - rest->data)};
+    *rest = slice_skip(*rest, first->len + 1);
     return true;
 }
 
-/* Takes what stands before the next c, or all; false: nothing is left. */
-static bool slice_next(struct slice *rest, int c, struct slice *before) {
-    if (rest->n == 0)
+/* Take the next item of a list, whose last item needs no separator after it.
+ * Return false if the list is empty. */
+static bool slice_next(struct slice *rest, int separator, struct slice *item) {
+    if (rest->len == 0)
         return false;
-    if (!slice_cut(rest, c, before)) {
-        *before = *rest;
-        rest->n = 0;
+    if (!slice_split(rest, separator, item)) {
+        *item = *rest;
+        rest->len = 0;
     }
     return true;
 }
 
+/* Return the slice without leading and trailing spaces and tabs. */
 static struct slice slice_trim(struct slice s) {
-    while (s.n > 0 && (s.p[0] == ' ' || s.p[0] == '\t'))
+    while (s.len > 0 && isblank(s.data[0]))
         s = slice_skip(s, 1);
-    while (s.n > 0 && (s.p[s.n - 1] == ' ' || s.p[s.n - 1] == '\t'))
-        s.n--;
+    while (s.len > 0 && isblank(s.data[s.len - 1]))
+        s.len--;
     return s;
 }
 
-/* Whether there is anything, and nothing but letters, digits, and some more. */
-static bool slice_only(struct slice s, const char *more) {
-    for (size_t i = 0; i < s.n; i++)
-        if (!isalnum(s.p[i]) && (s.p[i] == 0 || strchr(more, s.p[i]) == NULL))
+/* Return true if the slice is not empty and contains only letters, digits and
+ * the characters in `punctuation`. */
+static bool slice_is_word(struct slice s, const char *punctuation) {
+    for (size_t i = 0; i < s.len; i++) {
+        if (isalnum(s.data[i]))
+            continue;
+        if (s.data[i] == '\0' || strchr(punctuation, s.data[i]) == NULL)
             return false;
-    return s.n > 0;
+    }
+    return s.len > 0;
 }
 
-static const char digits[] = "0123456789abcdef";
+static const char hex_digits[] = "0123456789abcdef";
 
-/* All of the slice as a number in base 10 or 16; false: it is none. One that
-   does not fit counts as the largest that does. */
-static bool slice_number(struct slice s, unsigned base, uint64_t *number) {
-    uint64_t x = 0;
+/* Parse the whole slice as a number in base 10 or 16, saturating at UINT64_MAX.
+ * Return false if it is not a number. */
+static bool slice_to_number(struct slice s, unsigned base, uint64_t *number) {
+    uint64_t value = 0;
 
-    for (size_t i = 0; i < s.n; i++) {
-        const char *at = memchr(digits, tolower(s.p[i]), base);
+    for (size_t i = 0; i < s.len; i++) {
+        const char *found = memchr(hex_digits, tolower(s.data[i]), base);
 
-        if (at == NULL)
+        if (found == NULL)
             return false;
-        uint64_t digit = (uint64_t)(at - digits);
-        x = x > (UINT64_MAX - digit) / base ? UINT64_MAX : x * base + digit;
+        uint64_t digit = (uint64_t)(found - hex_digits);
+        bool overflows = value > (UINT64_MAX - digit) / base;
+        value = overflows ? UINT64_MAX : value * base + digit;
     }
-    *number = x;
-    return s.n > 0;
+    *number = value;
+    return s.len > 0;
 }
 
-/* Room for n bytes more, behind those that there are. */
-static uint8_t *buf_room(struct buf *b, size_t n) {
-    if (b->cap - b->n < n) {
-        b->cap = b->n + n + b->cap / 2 + 64;
-        b->p = memory(b->p, b->cap, 1);
+/* ---- Buffers. Adding to a buffer invalidates all slices that point into
+ * it. */
+
+#define IDLE_BUFFER_MAX (4 * KIB) /* An empty buffer keeps no more memory. */
+
+/* Make space for `len` more bytes, and return where they would go. */
+static uint8_t *buf_reserve(struct buf *buf, size_t len) {
+    if (buf->capacity - buf->len < len) {
+        buf->capacity = buf->len + len + buf->capacity / 2 + 64;
+        buf->data = xrealloc(buf->data, buf->capacity, 1);
     }
-    return b->p + b->n;
+    return buf->data + buf->len;
 }
 
-/* Makes the buffer n bytes longer, and answers where these are. */
-static uint8_t *buf_grow(struct buf *b, size_t n) {
-    uint8_t *p = buf_room(b, n);
+/* Append `len` bytes for the caller to fill in, and return their address. */
+static uint8_t *buf_extend(struct buf *buf, size_t len) {
+    uint8_t *added = buf_reserve(buf, len);
 
-    b->n += n;
-    return p;
+    buf->len += len;
+    return added;
 }
 
-static void buf_add(struct buf *b, const void *p, size_t n) {
-    if (n > 0)
-        memcpy(buf_grow(b, n), p, n);
+static void buf_add(struct buf *buf, const void *data, size_t len) {
+    if (len > 0)
+        memcpy(buf_extend(buf, len), data, len);
 }
 
-static void buf_text(struct buf *b, const char *text) {
-    buf_add(b, text, strlen(text));
+static void buf_add_slice(struct buf *buf, struct slice s) {
+    buf_add(buf, s.data, s.len);
 }
 
-/* Appends a number in base 10 or 16, with zeros in front up to a width. Each
-   answer has some, and buf_print() would take ten times as long. It is inline
-   so that the base is a constant: then the division is fast. */
-static inline void buf_number(struct buf *b, uint64_t x, unsigned base,
-                              int width) {
-    char text[20];
-    size_t at = sizeof text;
-
-    for (; x > 0 || width > 0; x /= base, width--)
-        text[--at] = digits[x % base];
-    buf_add(b, text + at, sizeof text - at);
+static void buf_add_text(struct buf *buf, const char *text) {
+    buf_add(buf, text, strlen(text));
 }
 
-static void __attribute__((format(printf, 2, 3)))
-buf_print(struct buf *b, const char *format, ...) {
+/* Append a number in base 10 or 16, padded with zeros to `width` digits. Every
+ * response needs this, and it is much faster than buf_printf(). It is inline so
+ * that the compiler can optimize the division by a constant base. */
+static inline void buf_add_number(struct buf *buf, uint64_t value,
+                                  unsigned base, int width) {
+    char digits[20];
+    size_t start = sizeof digits;
+
+    for (; value > 0 || width > 0; width--) {
+        digits[--start] = hex_digits[value % base];
+        value /= base;
+    }
+    buf_add(buf, digits + start, sizeof digits - start);
+}
+
+/* Append formatted text. A NUL follows it, but is not counted in the length. */
+static void PRINTF_LIKE buf_printf(struct buf *buf, const char *format, ...) {
     va_list args;
 
     va_start(args, format);
-    int n = vsnprintf(NULL, 0, format, args);
+    size_t len = (size_t)vsnprintf(NULL, 0, format, args);
     va_end(args);
     va_start(args, format);
-    vsnprintf((char *)buf_room(b, (size_t)n + 1), (size_t)n + 1, format, args);
+    vsnprintf((char *)buf_reserve(buf, len + 1), len + 1, format, args);
     va_end(args);
-    b->n += (size_t)n;
+    buf->len += len;
 }
 
-static void buf_free(struct buf *b) {
-    free(b->p);
-    *b = (struct buf){0};
+static void buf_free(struct buf *buf) {
+    free(buf->data);
+    *buf = (struct buf){0};
 }
 
-/* What is not used up. */
-static struct slice buf_slice(const struct buf *b) {
-    return (struct slice){b->p + b->at, b->n - b->at};
+/* Return the number of bytes that have not been consumed yet. */
+static size_t buf_pending(const struct buf *buf) {
+    return buf->len - buf->consumed;
 }
 
-/* Takes what is used up off the front, once that is more than the rest. An
-   empty buffer keeps little memory, since thousands of clients may be idle. */
-static void buf_drop(struct buf *b) {
-    if (b->at == b->n && b->cap > 4096) {
-        buf_free(b);
-    } else if (b->at > b->n - b->at) {
-        b->n -= b->at;
-        memmove(b->p, b->p + b->at, b->n);
-        b->at = 0;
+/* Return those bytes. */
+static struct slice buf_slice(const struct buf *buf) {
+    return slice_skip((struct slice){buf->data, buf->len}, buf->consumed);
+}
+
+/* Discard the consumed bytes, if they outnumber the bytes that would have to be
+ * moved. Free a large empty buffer, since thousands of clients may be idle. */
+static void buf_shrink(struct buf *buf) {
+    size_t pending = buf_pending(buf);
+
+    if (pending == 0 && buf->capacity > IDLE_BUFFER_MAX) {
+        buf_free(buf);
+    } else if (buf->consumed > pending) {
+        memmove(buf->data, buf->data + buf->consumed, pending);
+        buf->len = pending;
+        buf->consumed = 0;
     }
 }
 
-/* The checksum of all that is stored: the hash that places keys. For heads of
-   records it is seeded with the id of the cluster: so no record of another one
-   passes for one. */
-static uint64_t checksum(const uint8_t *p, size_t n, uint64_t cluster) {
-    const uint64_t secret[2] = {cluster, 0};
-    uint64_t hash[2];
+/* ---- Error responses.
+ *
+ * Two statuses matter to a client that retries. 503 means that the request was
+ * certainly not applied. 504 means that it may or may not have been. */
 
-    ring_hash(p, n, secret, hash);
-    return hash[0];
+static const struct {
+    unsigned status;
+    const char *format; /* Contains at most one %s; see error_format(). */
+} error_table[] = {
+    [ERR_LINE_TOO_LONG] = {414, "the request line is over 8 KiB: shorten it"},
+    [ERR_HEADERS_TOO_LONG] = {431,
+                              "the header is over 16 KiB: send fewer fields"},
+    [ERR_BAD_LINE_ENDING] = {400, "a line must end in CR LF"},
+    [ERR_BAD_REQUEST_LINE] = {400,
+                              "the request line must be METHOD /key HTTP/1.1"},
+    [ERR_BAD_PATH] = {400, "the path has bytes that must be percent-encoded"},
+    [ERR_BAD_HEADER] = {400, "a header field must be Name: value"},
+    [ERR_CONTROL_CHARACTER] =
+        {400, "a header field has a control character: leave it out"},
+    [ERR_DUPLICATE_HEADER] = {400,
+                              "a header field is there twice: send it once"},
+    [ERR_BAD_HOST] = {400, "HTTP/1.1 wants a field Host: host:port"},
+    [ERR_BAD_CONTENT_LENGTH] = {400, "Content-Length must be a decimal number"},
+    [ERR_AMBIGUOUS_LENGTH] =
+        {400, "Transfer-Encoding wants HTTP/1.1, and no Content-Length"},
+    [ERR_TRANSFER_ENCODING] = {501, "the only Transfer-Encoding is chunked"},
+    [ERR_BAD_HTTP_CHUNK] = {400, "the chunks of the body are malformed"},
+
+    [ERR_UNKNOWN_METHOD] =
+        {501, "unknown method: use GET, HEAD, PUT, POST or DELETE"},
+    [ERR_METHOD_FOR_KEY] = {405, "use GET, HEAD, PUT, POST, DELETE"},
+    [ERR_METHOD_FOR_PAGE] = {405, "use GET, HEAD"},
+    [ERR_RESERVED_PATH] =
+        {403, "/_ begins the system's paths: write the key as /%%5F..."},
+    [ERR_UNKNOWN_PATH] = {404, "no such path: GET / says which there are"},
+    [ERR_BAD_QUERY] = {400, "unknown query parameter: see GET /"},
+    [ERR_BAD_LISTING] = {400,
+                         "a listing has prefix, limit (1 to 10000), cursor"},
+    [ERR_BAD_KEY] = {400,
+                     "a key has 1 to 1024 bytes, and a %% in it begins %%XX"},
+    [ERR_BAD_PRECONDITION] =
+        {400, "a condition has * or entity tags, like \"0123\", \"4567\""},
+    [ERR_CONTENT_RANGE] = {400,
+                           "Content-Range is of a part: send the whole value"},
+    [ERR_CONTENT_ENCODING] =
+        {415, "Content-Encoding is not kept: send the value without it"},
+    [ERR_CONTENT_TYPE_TOO_LONG] = {400, "shorten Content-Type to 127 bytes"},
+    [ERR_UNEXPECTED_BODY] = {413,
+                             "only PUT and POST have a body: leave it out"},
+    [ERR_VALUE_TOO_LARGE] = {413, "the value is over -maxValue: see GET /"},
+
+    [ERR_PRECONDITION_FAILED] = {412,
+                                 "condition fails: GET the key for its ETag"},
+    [ERR_RANGE_NOT_SATISFIABLE] =
+        {416, "the range is past the end: see Content-Range"},
+    [ERR_CORRUPT_VALUE] = {500, "damaged: store it anew, or restore it"},
+    [ERR_DISK_FULL] = {507, "%s has a full disk: delete keys, or make room"},
+    [ERR_DISK_FAILED] = {503, "its leader's disk cannot write: mend it"},
+    [ERR_UPLOAD_INCOMPLETE] =
+        {503, "a disk was full, or it came too slowly: try again"},
+    [ERR_NO_LOCAL_COPY] = {503, "this node does not have it: see /_nodes/KEY"},
+    [ERR_REPLICA_UNREACHABLE] =
+        {503, "%s does not answer this node: start it, or mend the network; if "
+              "it is lost for good, see DELETE in GET /, with ?force"},
+    [ERR_UNAVAILABLE] = {503, "who has this key cannot answer: try again"},
+    [ERR_OUTCOME_UNKNOWN] = {504, "outcome unknown: it is done once, or never"},
+
+    [ERR_RECOVERING] = {503, "this node reads its logs: try again later"},
+    [ERR_NOT_A_MEMBER] = {503,
+                          "this node is not in the cluster yet: see its log"},
+    [ERR_CATCHING_UP] = {503, "this node catches up: try again later"},
+    [ERR_STOPPING] = {503, "this node is stopping: ask another one"},
+
+    [ERR_BAD_SECRET] =
+        {403, "this needs Authorization: Bearer SECRET, of -secretFile"},
+    [ERR_UNKNOWN_NODE] = {404, "no node has that name: see /_cluster_status"},
+    [ERR_LAST_NODE] = {409, "no other node could take over: stop it instead"},
+    [ERR_NODE_HAS_DATA] =
+        {409, "it is silent: wait a while, bring it back, or say ?force"},
+};
+
+/* Write the message for an error. `detail` is the node name or the limit that
+ * the message mentions, if it mentions one. */
+static void error_format(char message[MESSAGE_TEXT_MAX], enum error error,
+                         const char *detail) {
+    snprintf(message, MESSAGE_TEXT_MAX, error_table[error].format, detail);
 }
 
-/* Whether an errno says that there is no room, or none for this user. */
-static bool no_space(int error) {
+/* --------------------------------------------------------------- Log storage
+ *
+ * Each partition is one append-only file, as in Bitcask. A write appends a
+ * record, and a delete appends a tombstone. An in-memory index maps each key to
+ * its newest record, so a read costs one pread(). Overwritten records stay in
+ * the file until compaction removes them.
+ *
+ * The file begins with a 64-byte header:
+ *
+ *   Offset  Size  Contents
+ *        0     8  LOG_MAGIC, which identifies the format
+ *        8     8  cluster id
+ *       16     4  partition id
+ *       24     8  compaction horizon
+ *       32     8  synced version
+ *       56     8  checksum of the preceding bytes
+ *
+ * The records follow in the order of their versions. Replication sends them
+ * between nodes in exactly this form:
+ *
+ *        0     8  checksum of everything from offset 8 up to the value
+ *        8     8  version
+ *       16     8  checksum of the value
+ *       24     4  length of the value
+ *       28     2  length of the key
+ *       30     1  length of the content type
+ *       31     1  enum record_kind
+ *       32        key, content type and value
+ *
+ * The value has its own checksum so that recovery can index a record without
+ * reading its value. The first checksum is seeded with the cluster id, so that
+ * a record from another cluster is never mistaken for one of ours.
+ */
+
+#define LOG_MAGIC          "estoraj3"
+#define LOG_HEADER_SIZE    64
+#define RECORD_HEADER_SIZE 32
+#define CHUNK_KEY_SIZE     12 /* The key of a chunk; see "Large values". */
+#define MANIFEST_SIZE      16 /* The value of a manifest. */
+
+/* Enough for everything in a record except an ordinary value. */
+#define RECORD_PREFIX_MAX \
+    (RECORD_HEADER_SIZE + KEY_MAX + CONTENT_TYPE_MAX + MANIFEST_SIZE)
+#define RECORD_MAX (RECORD_PREFIX_MAX + CHUNK_SIZE)
+
+#define SPARSE_INDEX_INTERVAL (64 * KIB)
+
+/* This is defined in "Large values". */
+static void uploads_apply(struct log *log, const struct record *record,
+                          struct hash hash, const struct index_entry *previous);
+
+/* ---- Reading and writing files.
+ *
+ * Deleting a key appends a tombstone, so it needs disk space too. To keep
+ * deletes working on a full disk, we hold some space in a file named "reserve"
+ * and release it when a write fails. */
+
+enum reserve_policy { KEEP_RESERVE, USE_RESERVE };
+
+static bool is_out_of_space(int error) {
     return error == ENOSPC || error == EDQUOT;
 }
 
-/* Notes what room_look() or write_at() has found. On a full disk only deletions
-   are taken, which get room from the file `reserve`. */
-static void room_note(bool full) {
-    if (full != node->full)
-        say("warning", full ? "the disk is full: only deletes are taken"
-                            : "the disk has room again");
-    node->full = full;
+static void disk_set_full(bool is_full) {
+    if (is_full && !node->disk.is_full)
+        server_log("warning", "the disk is full: only deletes are taken");
+    if (!is_full && node->disk.is_full)
+        server_log("warning", "the disk has room again");
+    node->disk.is_full = is_full;
 }
 
-/* Gives back some of the room that is kept for when the disk takes no more.
-   false: there is none left. */
-static bool room_give(size_t n) {
-    bool some = node->reserved > 0;
+/* Mark the disk as full and shrink the reserve by more than `len` bytes. Return
+ * false if there is no reserve left to release. */
+static bool disk_release_reserve(size_t len) {
+    struct disk_state *disk = &node->disk;
 
-    room_note(node->full || some);
-    node->reserved -= min(node->reserved, n + BLOCK);
-    return some && ftruncate(node->reserve, (off_t)node->reserved) == 0;
-}
-
-/* Writes all of it at an offset, in one call: a file takes less only when there
-   is no room. 0, or an errno: then a part may be there. must: it takes the room
-   that is kept, if need be. */
-static int write_at(int fd, const void *bytes, size_t n, uint64_t offset,
-                    bool must) {
-    int error;
-
-    do {
-        ssize_t done = pwrite(fd, bytes, n, (off_t)offset);
-
-        error = done < 0 ? errno : (size_t)done < n ? ENOSPC : 0;
-    } while (no_space(error) && (must || !node->full) && room_give(n) && must);
-    return errno = error;
-}
-
-/* Reads n bytes, fewer only at the end of the file. The count; what cannot be
-   read counts as an end, and is then found to be missing. */
-static size_t read_at(int fd, void *bytes, size_t n, uint64_t offset) {
-    ssize_t done = pread(fd, bytes, n, (off_t)offset);
-
-    return done > 0 ? (size_t)done : 0;
-}
-
-/* ------------------------------------------------------------------- The log
- *
- * A partition is a file to which records are appended, in the order of their
- * versions. The same records stand in the logs of all replicas, but for what
- * compaction has left out, and go as they are over the wire between them. The
- * file begins with a header:
- *
- *    0  LOG_MAGIC: another number for another format
- *    8  id of the cluster
- *   16  number of the partition (4 bytes)
- *   24  version up to which compaction has left out records
- *   32  version up to which all was synced
- *   56  checksum of these bytes
- *
- * Behind it stand the records, each as record_add() makes it:
- *
- *    0  checksum of what follows, up to the value; seeded with the cluster
- *    8  version
- *   16  checksum of the value
- *   24  length of the value (4 bytes), of the key (2), of the type; kind
- *   32  key, Content-Type, value
- */
-
-#define LOG_MAGIC  "estoraj3"
-#define PIECE_NAME 12 /* bytes: the id of the upload, the number of the piece */
-
-/* Gives a record its version, and the checksum that covers that. */
-static void record_stamp(struct record *r, uint64_t version) {
-    uint8_t *p = (uint8_t *)r->all.p;
-
-    r->version = version;
-    put64(p + 8, version);
-    put64(p, checksum(p + 8, r->all.n - r->value.n - 8, node->cluster.id));
-}
-
-/* Appends a record to a buffer; r->all is there until that grows. */
-static void record_add(struct buf *b, struct record *r) {
-    size_t begins = b->n;
-    uint8_t *p = buf_grow(b, RECORD_HEAD);
-
-    put64(p + 16, checksum(r->value.p, r->value.n, 0));
-    put32(p + 24, (uint32_t)r->value.n);
-    put32(p + 28,
-          (uint32_t)(r->key.n | r->type.n << 16 | (size_t)r->kind << 24));
-    buf_add(b, r->key.p, r->key.n);
-    buf_add(b, r->type.p, r->type.n);
-    buf_add(b, r->value.p, r->value.n);
-    r->all = (struct slice){b->p + begins, b->n - begins};
-    record_stamp(r, r->version);
-}
-
-/* Reads what is before the value, of which r->value says where it should be.
-   false: there is no record, or not that much of it. */
-static bool record_parse(struct slice s, struct record *r) {
-    const uint8_t *p = s.p;
-
-    if (s.n < RECORD_HEAD)
+    if (disk->reserve_bytes == 0)
         return false;
-    r->version = get64(p + 8);
-    r->kind = p[31];
-    r->key = (struct slice){p + RECORD_HEAD, (size_t)(p[28] | p[29] << 8)};
-    r->type = (struct slice){r->key.p + r->key.n, p[30]};
-    r->value = (struct slice){r->type.p + r->type.n, get32(p + 24)};
-    size_t head = RECORD_HEAD + r->key.n + r->type.n;
-    r->all = (struct slice){p, head + r->value.n};
-    return r->kind <= PIECE && r->key.n <= KEY_MAX && r->type.n <= TYPE_MAX &&
-           (r->kind != PIECE || r->key.n == PIECE_NAME) &&
-           (r->kind != LARGE || r->value.n == 16) && head <= s.n &&
-           r->all.n <= RECORD_MAX &&
-           get64(p) == checksum(p + 8, head - 8, node->cluster.id);
+    disk_set_full(true);
+    disk->reserve_bytes -= min(disk->reserve_bytes, len + CHUNK_SIZE);
+    return ftruncate(disk->reserve_fd, (off_t)disk->reserve_bytes) == 0;
 }
 
-/* Reads all of a record. false: it is not there, or not as it was written. */
-static bool record_read(struct slice s, struct record *r) {
-    return record_parse(s, r) && r->all.n <= s.n &&
-           get64(s.p + 16) == checksum(r->value.p, r->value.n, 0);
+/* Write `len` bytes at an offset. Return 0, or an errno, in which case some of
+ * the bytes may have been written. */
+static int file_write_at(int fd, const void *data, size_t len, uint64_t offset,
+                         enum reserve_policy policy) {
+    for (;;) {
+        ssize_t written = pwrite(fd, data, len, (off_t)offset);
+
+        if (written == (ssize_t)len)
+            return 0;
+
+        /* A short write to a regular file means that the disk is full. */
+        int error = written < 0 ? errno : ENOSPC;
+        if (!is_out_of_space(error))
+            return error;
+        if (policy == KEEP_RESERVE) {
+            /* Leave some space for the deletes that should follow. */
+            if (!node->disk.is_full)
+                disk_release_reserve(len);
+            return error;
+        }
+        if (!disk_release_reserve(len))
+            return error;
+    }
 }
 
-/* ---- Reading a log from one end to the other: at a start, for a follower, for
- * compaction. */
+/* Read up to `len` bytes at an offset, and return how many were read. An I/O
+ * error looks like the end of the file, which callers treat as corruption. */
+static size_t file_read_at(int fd, void *data, size_t len, uint64_t offset) {
+    ssize_t result = pread(fd, data, len, (off_t)offset);
+
+    return result > 0 ? (size_t)result : 0;
+}
+
+/* ---- Records. */
+
+static uint64_t record_checksum(const struct record *record) {
+    size_t prefix_len = record->encoded.len - record->value.len;
+
+    return checksum(record->encoded.data + 8, prefix_len - 8, node->cluster.id);
+}
+
+/* Set the version of an encoded record. This modifies the encoding in place. */
+static void record_set_version(struct record *record, uint64_t version) {
+    uint8_t *header = (uint8_t *)record->encoded.data;
+
+    record->version = version;
+    put64(header + 8, version);
+    put64(header, record_checksum(record));
+}
+
+/* Append a record's encoding to a buffer, and point record->encoded at it. */
+static void record_encode(struct buf *out, struct record *record) {
+    size_t start = out->len;
+    uint8_t *header = buf_extend(out, RECORD_HEADER_SIZE);
+
+    put64(header + 16, checksum(record->value.data, record->value.len, 0));
+    put32(header + 24, (uint32_t)record->value.len);
+    put16(header + 28, (uint16_t)record->key.len);
+    header[30] = (uint8_t)record->content_type.len;
+    header[31] = (uint8_t)record->kind;
+    buf_add_slice(out, record->key);
+    buf_add_slice(out, record->content_type);
+    buf_add_slice(out, record->value);
+    record->encoded = (struct slice){out->data + start, out->len - start};
+    record_set_version(record, record->version);
+}
+
+static bool record_has_valid_lengths(const struct record *record) {
+    if (record->key.len > KEY_MAX ||
+        record->content_type.len > CONTENT_TYPE_MAX ||
+        record->encoded.len > RECORD_MAX)
+        return false;
+    switch (record->kind) {
+    case RECORD_VALUE:
+    case RECORD_TOMBSTONE:
+        return true;
+    case RECORD_MANIFEST:
+        return record->value.len == MANIFEST_SIZE;
+    case RECORD_CHUNK:
+        return record->key.len == CHUNK_KEY_SIZE;
+    }
+    return false;
+}
+
+/* Decode and verify a record's prefix, which is everything before the value.
+ * record->value may extend beyond the input. Return false if the prefix is
+ * incomplete or corrupt. */
+static bool record_decode_prefix(struct slice input, struct record *record) {
+    const uint8_t *header = input.data;
+
+    if (input.len < RECORD_HEADER_SIZE)
+        return false;
+    size_t key_len = get16(header + 28);
+    size_t type_len = header[30];
+    size_t prefix_len = RECORD_HEADER_SIZE + key_len + type_len;
+    if (prefix_len > input.len)
+        return false;
+
+    const uint8_t *key = header + RECORD_HEADER_SIZE;
+    record->version = get64(header + 8);
+    record->kind = header[31];
+    record->key = (struct slice){key, key_len};
+    record->content_type = (struct slice){key + key_len, type_len};
+    record->value = (struct slice){header + prefix_len, get32(header + 24)};
+    record->encoded = (struct slice){header, prefix_len + record->value.len};
+    return record_has_valid_lengths(record) &&
+           get64(header) == record_checksum(record);
+}
+
+/* Decode and verify a whole record. Return false if it is incomplete or
+ * corrupt. */
+static bool record_decode(struct slice input, struct record *record) {
+    if (!record_decode_prefix(input, record) || record->encoded.len > input.len)
+        return false;
+    return get64(input.data + 16) ==
+           checksum(record->value.data, record->value.len, 0);
+}
+
+/* ---- Scans, which read a log sequentially through a buffer. */
+
+enum scan_depth { PREFIX_ONLY, WHOLE_RECORD };
 
 struct scan {
     int fd;
-    uint64_t at, end; /* the next record; the end of the log */
-    uint64_t from;    /* node->window begins here: one log is read at a time */
+    uint64_t offset; /* The next record. */
+    uint64_t end;
+    struct buf *buffer;
+    uint64_t buffer_offset; /* The file offset of the buffer's first byte. */
 };
 
-/* Has n bytes from s->at on in node->window; fewer only at the end. */
-static struct slice scan_window(struct scan *s, size_t n) {
-    struct buf *b = &node->window;
-
-    n = (size_t)min(n, s->end - s->at);
-    if (s->at < s->from || s->at + n > s->from + b->n) {
-        n = (size_t)min(max(n, READ_SIZE), s->end - s->at);
-        b->n = 0;
-        s->from = s->at;
-        b->n = read_at(s->fd, buf_room(b, n), n, s->at);
-    }
-    return slice_skip(buf_slice(b), (size_t)(s->at - s->from));
+static struct scan scan_begin(const struct log *log, uint64_t offset,
+                              struct buf *buffer) {
+    buffer->len = 0;
+    return (struct scan){.fd = log->fd,
+                         .offset = offset,
+                         .end = log->size,
+                         .buffer = buffer,
+                         .buffer_offset = offset};
 }
 
-/* Takes the next record, which stays where it is until the next call. false:
-   there is none, or (if s->at is not the end) none that is good. */
-static bool scan_next(struct scan *s, bool values, struct record *r) {
-    if (!record_parse(scan_window(s, HEAD_ROOM), r) ||
-        r->all.n > s->end - s->at ||
-        (values && !record_read(scan_window(s, r->all.n), r)))
+/* Return at least `len` bytes from the current offset on, or fewer if the scan
+ * ends before that. */
+static struct slice scan_peek(struct scan *scan, size_t len) {
+    struct buf *buffer = scan->buffer;
+    uint64_t remaining = scan->end - scan->offset;
+    uint64_t wanted_end = scan->offset + min(len, remaining);
+    bool is_buffered = scan->offset >= scan->buffer_offset &&
+                       wanted_end <= scan->buffer_offset + buffer->len;
+
+    if (!is_buffered) {
+        size_t read_len = (size_t)min(max(len, READ_SIZE), remaining);
+
+        buffer->len = 0;
+        buf_reserve(buffer, read_len);
+        buffer->len =
+            file_read_at(scan->fd, buffer->data, read_len, scan->offset);
+        scan->buffer_offset = scan->offset;
+    }
+    return slice_skip(buf_slice(buffer),
+                      (size_t)(scan->offset - scan->buffer_offset));
+}
+
+/* Read the next record, which stays valid until the buffer is used again.
+ * Return false, without advancing, at the end or at a corrupt record. */
+static bool scan_next(struct scan *scan, enum scan_depth depth,
+                      struct record *record) {
+    if (!record_decode_prefix(scan_peek(scan, RECORD_PREFIX_MAX), record))
         return false;
-    s->at += r->all.n;
+    size_t size = record->encoded.len;
+    if (size > scan->end - scan->offset)
+        return false;
+    if (depth == WHOLE_RECORD && !record_decode(scan_peek(scan, size), record))
+        return false;
+    scan->offset += size;
     return true;
 }
 
-/* ---- The table: where the newest record of each key stands, settled or not.
+/* ---- The index.
  *
- * A key whose newest record is a deletion has no entry. The table is sorted by
- * hash, with gaps: an entry's home is its hash scaled to the number of slots,
- * and it stands at home or behind it, in order, with no gap between (Amble and
- * Knuth, "Ordered hash tables", 1974). So it can be full to nine tenths, a
- * search that fails ends early, and the order of the hashes gives a listing its
- * cursor. A read of a value costs one call then, in log_read(). */
+ * The index locates the newest record of each key, whether or not that record
+ * is committed. A deleted key has no entry.
+ *
+ * It is a hash table with linear probing whose entries are kept sorted by hash
+ * (Amble and Knuth, "Ordered hash tables", 1974). An entry's home position is
+ * its hash scaled to the size of the table. If that position is taken, the
+ * entry goes further to the right, with no gap in between. For example, with
+ * two-digit hashes and ten positions:
+ *
+ *   position    0    1    2    3    4    5    6    7    8    9
+ *   hash             12   15   27        51             83
+ *
+ * Sorting has two benefits. A search for an absent key stops at the first
+ * larger hash, so the table stays fast when it is 90% full. And a hash can
+ * serve as the cursor of a listing, even if the table is resized in between. */
 
-static uint32_t table_home(const struct log *log, uint64_t hash) {
-    uint64_t low = hash * node->partitions >> 32; /* without the top bits */
+#define INDEX_OVERFLOW_MIN 64 /* Positions after the last home position. */
 
-    return (uint32_t)(low * log->slots >> 32);
+/* Hash a client's key. ring_partition() maps the result to a partition. */
+static struct hash key_hash(struct slice key) {
+    uint64_t words[2];
+
+    ring_hash(key.data, key.len, node->cluster.hash_secret, words);
+    return (struct hash){words[0], words[1]};
 }
 
-/* The first slot from an entry's home on that is empty, or has it or a later
-   one; log->total: there is none. */
-static uint32_t table_seek(const struct log *log, uint64_t hash,
-                           uint32_t more) {
-    uint32_t at = table_home(log, hash);
-
-    while (at < log->total && log->table[at].size != 0 &&
-           (log->table[at].hash < hash ||
-            (log->table[at].hash == hash && log->table[at].more < more)))
-        at++;
-    return at;
+/* Return the lowest hash that belongs to a partition. For the id after the last
+ * partition, the result wraps around to 0. */
+static uint64_t partition_first_hash(unsigned partition_id) {
+    return (UINT64_MAX / node->partition_count + 1) * partition_id;
 }
 
-/* The entry of a key, or NULL. */
-static struct entry *table_find(const struct log *log, const uint64_t hash[2]) {
-    uint32_t more = (uint32_t)hash[1];
-    uint32_t at = table_seek(log, hash[0], more);
-    struct entry *e = log->table + at;
+/* Hash a record's key for the index of a partition. This equals key_hash() for
+ * a client's key. For a chunk, it moves the hash into the partition's range. */
+static struct hash index_hash(unsigned partition_id, struct slice key) {
+    struct hash hash = key_hash(key);
 
-    bool found = at < log->total && e->size != 0 && e->hash == hash[0] &&
-                 e->more == more;
-    return found ? e : NULL;
+    hash.primary &= UINT64_MAX / node->partition_count;
+    hash.primary |= partition_first_hash(partition_id);
+    return hash;
 }
 
-/* Puts an entry where it belongs: those from there on to the next gap move. */
-static void table_put(struct log *log, struct entry entry) {
-    uint32_t at = table_seek(log, entry.hash, entry.more), gap = at;
+static uint32_t index_home(const struct index *index, uint64_t hash) {
+    /* Shift out the top bits, which are the same for the whole partition, and
+     * use the next 32 bits as a fraction of the table's size. */
+    uint64_t fraction = (hash * node->partition_count) >> 32;
 
-    while (gap < log->total && log->table[gap].size != 0)
+    return (uint32_t)((fraction * index->home_count) >> 32);
+}
+
+static bool index_is_occupied(const struct index *index, uint32_t position) {
+    return position < index->capacity && index->entries[position].size != 0;
+}
+
+/* Return the position where a hash is, or where it would be inserted. */
+static uint32_t index_seek(const struct index *index, struct hash hash) {
+    uint32_t position = index_home(index, hash.primary);
+
+    for (; index_is_occupied(index, position); position++) {
+        const struct index_entry *entry = &index->entries[position];
+
+        if (entry->hash > hash.primary)
+            break;
+        if (entry->hash == hash.primary &&
+            entry->hash_extra >= (uint32_t)hash.extra)
+            break;
+    }
+    return position;
+}
+
+/* Return the entry for a hash, or NULL if there is none. */
+static struct index_entry *index_find(const struct index *index,
+                                      struct hash hash) {
+    uint32_t position = index_seek(index, hash);
+
+    if (!index_is_occupied(index, position))
+        return NULL;
+    struct index_entry *entry = &index->entries[position];
+    if (entry->hash != hash.primary ||
+        entry->hash_extra != (uint32_t)hash.extra)
+        return NULL;
+    return entry;
+}
+
+/* Move all entries to a new table with `home_count` home positions. */
+static void index_resize(struct index *index, uint32_t home_count) {
+    struct index old = *index;
+    uint32_t position = 0;
+
+    index->home_count = home_count;
+    index->capacity = home_count + home_count / 64 + INDEX_OVERFLOW_MIN;
+    index->entries = xcalloc(index->capacity, sizeof *index->entries);
+    for (uint32_t i = 0; i < old.capacity; i++) {
+        if (!index_is_occupied(&old, i))
+            continue;
+        position =
+            (uint32_t)max(position, index_home(index, old.entries[i].hash));
+        if (position == index->capacity)
+            panic("the table overflows");
+        index->entries[position++] = old.entries[i];
+    }
+    free(old.entries);
+}
+
+/* Add an entry for the record at `offset`, whose key must not have one yet. */
+static void index_insert(struct index *index, struct hash hash,
+                         const struct record *record, uint64_t offset) {
+    bool is_crowded = index->count >= index->home_count / 10 * 9;
+
+    /* Grow by an eighth at a time, so that little memory is wasted. Keeping the
+     * last position free guarantees that there is a gap to shift into. */
+    if (is_crowded || index_is_occupied(index, index->capacity - 1))
+        index_resize(index, index->home_count + index->home_count / 8 + 8);
+
+    uint32_t position = index_seek(index, hash);
+    uint32_t gap = position;
+    while (index_is_occupied(index, gap))
         gap++;
-    if (gap >= log->total)
-        die("the table overflows");
-    memmove(log->table + at + 1, log->table + at,
-            (gap - at) * sizeof *log->table);
-    log->table[at] = entry;
-    log->used++;
-    log->live += entry.size;
+    if (gap == index->capacity)
+        panic("the table overflows");
+
+    struct index_entry *entry = &index->entries[position];
+    memmove(entry + 1, entry, (gap - position) * sizeof *entry);
+    *entry =
+        (struct index_entry){.hash = hash.primary,
+                             .hash_extra = (uint32_t)hash.extra,
+                             .offset = offset,
+                             .size = record->encoded.len & INT32_MAX,
+                             .is_manifest = record->kind == RECORD_MANIFEST};
+    index->count++;
+    index->live_bytes += record->encoded.len;
 }
 
-/* Removes an entry: those behind it that are not at home move up. */
-static void table_remove(struct log *log, struct entry *e) {
-    uint32_t at = (uint32_t)(e - log->table);
+/* Remove an entry, and close the gap with the displaced entries after it. */
+static void index_remove(struct index *index, struct index_entry *entry) {
+    uint32_t next = (uint32_t)(entry - index->entries) + 1;
 
-    log->live -= e->size;
-    for (; at + 1 < log->total && log->table[at + 1].size != 0 &&
-           table_home(log, log->table[at + 1].hash) != at + 1;
-         at++)
-        log->table[at] = log->table[at + 1];
-    log->table[at].size = 0;
-    log->used--;
-}
-
-/* Moves the entries to a table with so many slots. */
-static void table_make(struct log *log, uint32_t slots) {
-    struct entry *old = log->table;
-    uint32_t total = log->total;
-
-    log->slots = slots;
-    log->total = slots + slots / 64 + 64;
-    log->table = memory_zeroed(log->total, sizeof *old);
-    for (uint32_t i = 0, at = 0; i < total; i++)
-        if (old[i].size != 0) {
-            at = (uint32_t)max(at, table_home(log, old[i].hash));
-            if (at == log->total)
-                die("the table overflows");
-            log->table[at++] = old[i]; /* in the same order */
-        }
-    free(old);
-}
-
-/* Notes the record at the end of the log, the newest of its key; old is the
-   entry of the one before. A table that is full to .9, or has run over to its
-   end, gives way to one that is larger by an eighth. */
-static void table_note(struct log *log, const uint64_t hash[2],
-                       struct entry *old, const struct record *r) {
-    if (old != NULL)
-        table_remove(log, old);
-    if (r->kind == DELETION)
-        return;
-    if (log->used >= log->slots / 10 * 9 || log->table[log->total - 1].size > 0)
-        table_make(log, log->slots + log->slots / 8 + 8);
-    table_put(log,
-              (struct entry){hash[0], log->size, (uint32_t)hash[1],
-                             (uint32_t)r->all.n & INT32_MAX, r->kind == LARGE});
-}
-
-/* ---- Uploads: which pieces of large values there are. Nobody ever asks for a
- * piece by its name: that has a random number in it. */
-
-static struct slice piece_name(uint64_t upload, uint64_t number,
-                               uint8_t name[PIECE_NAME]) {
-    put64(name, upload);
-    put32(name + 8, (uint32_t)number);
-    return (struct slice){name, PIECE_NAME};
-}
-
-/* The hash under which a log has a name. Its top bits are the partition's. So
-   they are anyway for a key; the pieces of a value are put where its key is. */
-static void log_hash(unsigned partition, struct slice name, uint64_t hash[2]) {
-    uint64_t rest = UINT64_MAX / node->partitions;
-
-    ring_hash(name.p, name.n, node->cluster.secret, hash);
-    hash[0] = (hash[0] & rest) | partition * (rest + 1);
-}
-
-/* The upload to which a piece belongs, or whose pieces are a large value. NULL:
-   the record has to do with none that is there. */
-static struct upload *upload_of(const struct log *log, const struct record *r) {
-    const uint8_t *id = r->kind == LARGE         ? r->value.p
-                        : r->key.n == PIECE_NAME ? r->key.p
-                                                 : NULL;
-
-    for (size_t i = 0; i < log->upload_count && id != NULL; i++)
-        if (log->uploads[i].id == get64(id))
-            return &log->uploads[i];
-    return NULL;
-}
-
-/* Notes what a record changes about uploads: a piece comes or goes, or a key
-   gets a value, or loses it. old is the entry of the record before. */
-static void upload_note(struct log *log, uint64_t hash, const struct entry *old,
-                        const struct record *r) {
-    struct upload *u = upload_of(log, r);
-
-    for (size_t i = 0; i < log->upload_count && old != NULL && old->large; i++)
-        if (log->uploads[i].key == hash) {
-            log->uploads[i].key = 0;
-            log->uploads[i].last = r->version;
-        }
-    if (r->kind == PIECE && u == NULL) {
-        log->uploads = array_room(log->uploads, log->upload_count, sizeof *u);
-        u = &log->uploads[log->upload_count++];
-        *u = (struct upload){.id = get64(r->key.p)};
+    index->count--;
+    index->live_bytes -= entry->size;
+    for (; index_is_occupied(index, next); next++) {
+        if (index_home(index, index->entries[next].hash) == next)
+            break;
+        index->entries[next - 1] = index->entries[next];
     }
-    if (r->kind == PIECE) {
-        u->pieces += old == NULL;
-        u->end = (uint32_t)max(u->end, get32(r->key.p + 8) + 1);
-        u->last = r->version;
-    } else if (r->kind == LARGE && u != NULL) {
-        u->key = hash;
-    } else if (u != NULL && old != NULL && --u->pieces == 0) {
-        *u = log->uploads[--log->upload_count];
-    }
+    index->entries[next - 1].size = 0;
 }
 
-/* ---- The log as a whole. */
+/* ---- The log's header. */
 
-/* Forgets what is known of the records. */
-static void log_forget(struct log *log) {
-    free(log->table);
-    free(log->marks);
-    free(log->uploads);
-    memset(&log->size, 0, sizeof *log - offsetof(struct log, size));
-    log->size = LOG_HEAD;
+struct log_header {
+    uint64_t cluster_id;
+    unsigned partition_id;
+    uint64_t compaction_horizon, synced_version;
+};
+
+enum log_header_result {
+    LOG_HEADER_VALID,
+    LOG_HEADER_BLANK, /* The machine went down before the first sync. */
+    LOG_HEADER_CORRUPT
+};
+
+/* Write the header from the log's fields. Return 0 or an errno. */
+static int log_write_header(const struct log *log) {
+    uint8_t bytes[LOG_HEADER_SIZE] = LOG_MAGIC;
+
+    put64(bytes + 8, node->cluster.id);
+    put32(bytes + 16, log->partition_id);
+    put64(bytes + 24, log->compaction_horizon);
+    put64(bytes + 32, log->synced_version);
+    put64(bytes + 56, checksum(bytes, 56, 0));
+    return file_write_at(log->fd, bytes, sizeof bytes, 0, USE_RESERVE);
 }
 
-/* Makes a log that has no file yet. */
-static void log_init(struct log *log, unsigned partition, const char *ending) {
-    *log = (struct log){.partition = partition,
+static enum log_header_result log_read_header(int fd,
+                                              struct log_header *header) {
+    uint8_t bytes[LOG_HEADER_SIZE];
+
+    if (file_read_at(fd, bytes, sizeof bytes, 0) < sizeof bytes)
+        return LOG_HEADER_BLANK;
+    header->cluster_id = get64(bytes + 8);
+    header->partition_id = get32(bytes + 16);
+    header->compaction_horizon = get64(bytes + 24);
+    header->synced_version = get64(bytes + 32);
+
+    bool has_magic = memcmp(bytes, LOG_MAGIC, 8) == 0;
+    if (has_magic && get64(bytes + 56) == checksum(bytes, 56, 0))
+        return LOG_HEADER_VALID;
+    return header->cluster_id == 0 ? LOG_HEADER_BLANK : LOG_HEADER_CORRUPT;
+}
+
+/* ---- Appending and reading. */
+
+/* Initialize an empty log. Its file is created by the first append. */
+static void log_init(struct log *log, unsigned partition_id,
+                     const char *extension) {
+    *log = (struct log){.partition_id = partition_id,
                         .fd = -1,
-                        .size = LOG_HEAD,
-                        .serial = ++node->serials,
-                        .loaded = true};
-    snprintf(log->name, sizeof log->name, "%03u.%s", partition, ending);
+                        .size = LOG_HEADER_SIZE,
+                        .generation = ++node->last_log_generation,
+                        .is_indexed = true};
+    snprintf(log->name, sizeof log->name, "%03u.%s", partition_id, extension);
 }
 
-/* Writes the header. 0, or an errno. */
-static int log_head_write(struct log *log) {
-    uint8_t head[LOG_HEAD] = LOG_MAGIC;
-
-    put64(head + 8, node->cluster.id);
-    put32(head + 16, log->partition);
-    put64(head + 24, log->left_out);
-    put64(head + 32, log->synced);
-    put64(head + 56, checksum(head, 56, 0));
-    return write_at(log->fd, head, sizeof head, 0, true);
+/* Forget everything that was derived from the log's records. */
+static void log_reset_index(struct log *log) {
+    free(log->index.entries);
+    free(log->sparse_index);
+    free(log->uploads);
+    log->size = LOG_HEADER_SIZE;
+    log->last_version = 0;
+    log->commit_version = 0;
+    log->index = (struct index){0};
+    log->sparse_index = NULL;
+    log->sparse_count = 0;
+    log->uploads = NULL;
+    log->upload_count = 0;
 }
 
-/* Reads a header, and of which partition it is. false: it is none, or damaged.
-   */
-static bool log_head_read(struct log *log, uint64_t *cluster) {
-    uint8_t head[LOG_HEAD] = {0};
-
-    if (read_at(log->fd, head, LOG_HEAD, 0) < LOG_HEAD)
-        memset(head, 0, sizeof head); /* it was never written to its end */
-    *cluster = get64(head + 8);
-    bool fine = get64(head + 56) == checksum(head, 56, 0) &&
-                memcmp(head, LOG_MAGIC, 8) == 0;
-    log->partition = fine ? get32(head + 16) : log->partition;
-    log->left_out = fine ? get64(head + 24) : 0;
-    log->synced = fine ? get64(head + 32) : *cluster != 0 ? UINT64_MAX : 0;
-    return fine;
-}
-
-/* Makes the file, with a header. 0, or an errno. */
-static int log_create(struct log *log) {
+/* Create the log's file and write its header. Return 0 or an errno. */
+static int log_create_file(struct log *log) {
     log->fd = open(log->name, O_RDWR | O_CREAT | O_TRUNC | O_CLOEXEC, 0666);
     if (log->fd < 0)
         return errno;
-    log->fresh = true;
-    int error = log_head_write(log);
+    log->is_name_unsynced = true;
+
+    int error = log_write_header(log);
     if (error != 0) {
         close(log->fd);
         unlink(log->name);
@@ -1289,3354 +1769,5522 @@ static int log_create(struct log *log) {
     return error;
 }
 
-/* Takes notice of the record that stands at the end of the file. */
-static void log_note(struct log *log, const struct record *r) {
-    size_t n = log->mark_count;
-    uint64_t hash[2];
-
-    if (n == 0 || log->size - log->marks[n - 1].at >= READ_SIZE) {
-        log->marks = array_room(log->marks, n, sizeof *log->marks);
-        log->marks[log->mark_count++] = (struct mark){log->last, log->size};
-    }
-    log_hash(log->partition, r->key, hash);
-    struct entry *old = table_find(log, hash);
-    upload_note(log, hash[0], old, r);
-    table_note(log, hash, old, r);
-    log->last = r->version;
-    log->size += r->all.n;
+static struct log_position log_end(const struct log *log) {
+    return (struct log_position){log->last_version, log->size};
 }
 
-/* Appends a record. 0, or an errno, and then nothing has changed. In a cluster
-   the log takes no more then, but for lack of room: others have it, too. must:
-   see write_at(). */
-static int log_append(struct log *log, const struct record *r, bool must) {
-    int error = log->failed || log->fd >= 0 ? log->failed : log_create(log);
+/* Record the current end of the log in the sparse index, if it is far enough
+ * from the previous entry. */
+static void log_extend_sparse_index(struct log *log) {
+    size_t count = log->sparse_count;
 
+    if (count > 0 &&
+        log->size - log->sparse_index[count - 1].offset < SPARSE_INDEX_INTERVAL)
+        return;
+    log->sparse_index =
+        array_grow(log->sparse_index, count, sizeof *log->sparse_index);
+    log->sparse_index[log->sparse_count++] = log_end(log);
+}
+
+/* Update the in-memory state for the record that is stored at log->size. */
+static void log_index_record(struct log *log, const struct record *record) {
+    struct hash hash = index_hash(log->partition_id, record->key);
+    struct index_entry *previous = index_find(&log->index, hash);
+
+    log_extend_sparse_index(log);
+    uploads_apply(log, record, hash, previous);
+    if (previous != NULL)
+        index_remove(&log->index, previous);
+    if (record->kind != RECORD_TOMBSTONE)
+        index_insert(&log->index, hash, record, log->size);
+    log->last_version = record->version;
+    log->size += record->encoded.len;
+}
+
+/* Remove any partial record that a failed append left behind, and decide
+ * whether the log can still be written to. */
+static void log_handle_write_error(struct log *log, int error) {
+    if (log->fd >= 0 && ftruncate(log->fd, (off_t)log->size) != 0)
+        log->io_error = error;
+
+    /* In a cluster we give up on a faulty file, because we can get a new copy
+     * from another replica. A standalone node can only keep trying. */
+    if (node->has_joined_cluster && !is_out_of_space(error))
+        log->io_error = error;
+}
+
+/* Append a record and index it. Return 0, or an errno, in which case the log's
+ * contents are unchanged. The record is not durable until the next sync. */
+static int log_append(struct log *log, const struct record *record,
+                      enum reserve_policy policy) {
+    struct slice bytes = record->encoded;
+    int error = log->io_error;
+
+    if (error == 0 && log->fd < 0)
+        error = log_create_file(log);
     if (error == 0)
-        error = write_at(log->fd, r->all.p, r->all.n, log->size, must);
-    if (error == 0) {
-        log_note(log, r);
-        node->written += r->all.n;
-    } else if ((log->fd >= 0 && ftruncate(log->fd, (off_t)log->size) != 0) ||
-               (node->joined && !no_space(error))) {
-        log->failed = error;
+        error =
+            file_write_at(log->fd, bytes.data, bytes.len, log->size, policy);
+    if (error != 0) {
+        log_handle_write_error(log, error);
+        return error;
     }
-    return error;
-}
-
-/* A record cannot be read. The read that has found it goes to another replica,
-   request_answer(); the next view takes this one out, and part_follow() asks
-   for another log. */
-static void log_damaged(struct log *log, uint64_t at) {
-    if (!log->rotten)
-        say("error", "damaged: file=%s byte=%" PRIu64, log->name, at);
-    log->rotten = true;
-}
-
-/* Begins to read a log from an offset on. */
-static struct scan log_scan(const struct log *log, uint64_t at) {
-    node->window.n = 0;
-    return (struct scan){log->fd, at, log->size, at};
-}
-
-/* Reads the record of an entry, or what stands before its value. It is there
-   until more is read of a log. false: it is not as it was written. */
-static bool log_read(struct log *log, const struct entry *e, bool value,
-                     struct record *r) {
-    struct scan s = log_scan(log, e->at);
-
-    s.end = e->at + e->size;
-    scan_window(&s, value ? e->size : HEAD_ROOM); /* in one call */
-    if (scan_next(&s, value, r))
-        return true;
-    log_damaged(log, e->at);
-    return false;
-}
-
-/* The version of a key's newest record; 0: it cannot be read. If there is none,
-   that of the whole log, since its last record may be the deletion. What the
-   table says of the key is true once that is settled. */
-static uint64_t key_version(struct log *log, const struct entry *e) {
-    struct record r;
-
-    if (e == NULL)
-        return log->last;
-    return log_read(log, e, false, &r) ? r.version : 0;
-}
-
-/* The offset from which on records are newer than a version; *cut is the
-   version of the one before. 0: it cannot be found, for damage. */
-static uint64_t log_offset(struct log *log, uint64_t version, uint64_t *cut) {
-    size_t i = log->mark_count;
-    struct record r;
-
-    *cut = log->last;
-    if (version >= log->last)
-        return log->size;
-    while (i > 1 && log->marks[i - 1].version > version)
-        i--;
-    *cut = log->marks[i - 1].version;
-    struct scan s = log_scan(log, log->marks[i - 1].at);
-    while (scan_next(&s, false, &r)) {
-        if (r.version > version)
-            return s.at - r.all.n;
-        *cut = r.version;
-    }
-    log_damaged(log, s.at);
+    log_index_record(log, record);
+    node->compaction.appended_bytes += bytes.len;
     return 0;
 }
 
-/* ----------------------------------------------------------------- The store
+/* Note that the record at `offset` is unreadable. In a cluster, we will evict
+ * ourselves from the partition and fetch a new copy of the log. */
+static void log_mark_corrupt(struct log *log, uint64_t offset) {
+    if (!log->is_corrupt)
+        server_log("error", "damaged: file=%s byte=%" PRIu64, log->name,
+                   offset);
+    log->is_corrupt = true;
+}
+
+/* Return true if this is an unfinished copy of a compacted log. Such a copy is
+ * useless, because it does not describe the data at any point in time. */
+static bool log_is_partial_copy(const struct log *log) {
+    return log->last_version < log->compaction_horizon;
+}
+
+/* Read the record that an index entry points to into `buffer`. If the record is
+ * unreadable, mark the log as corrupt and return false. */
+static bool log_read(struct log *log, const struct index_entry *entry,
+                     enum scan_depth depth, struct buf *buffer,
+                     struct record *record) {
+    struct scan scan = scan_begin(log, entry->offset, buffer);
+
+    /* Fill the buffer first, so that a single pread() is enough. */
+    scan.end = entry->offset + entry->size;
+    scan_peek(&scan, depth == WHOLE_RECORD ? entry->size : RECORD_PREFIX_MAX);
+    if (scan_next(&scan, depth, record))
+        return true;
+    log_mark_corrupt(log, entry->offset);
+    return false;
+}
+
+/* Return the version of an entry's record, or 0 if the record is corrupt. */
+static uint64_t log_read_version(struct log *log,
+                                 const struct index_entry *entry) {
+    struct record record;
+
+    if (!log_read(log, entry, PREFIX_ONLY, &node->read_buffer, &record))
+        return 0;
+    return record.version;
+}
+
+/* Find the position after the last record that is not newer than `version`. If
+ * a record on the way is unreadable, mark the log as corrupt and return
+ * false. */
+static bool log_seek(struct log *log, uint64_t version,
+                     struct log_position *position) {
+    if (version >= log->last_version) {
+        *position = log_end(log);
+        return true;
+    }
+    size_t i = log->sparse_count - 1;
+    while (i > 0 && log->sparse_index[i].version > version)
+        i--;
+    *position = log->sparse_index[i];
+
+    struct scan scan = scan_begin(log, position->offset, &node->read_buffer);
+    struct record record;
+    while (scan_next(&scan, PREFIX_ONLY, &record)) {
+        if (record.version > version)
+            return true;
+        *position = (struct log_position){record.version, scan.offset};
+    }
+    log_mark_corrupt(log, scan.offset);
+    return false;
+}
+
+/* ----------------------------------------------- Background I/O and recovery
  *
- * What takes long. Syncing and closing files is given away to other threads, as
- * is the look-up of names: job_step(). The loop itself reads and writes files,
- * and syncs only `node`. The reading of logs at a start and, further below,
- * compaction are done by the loop, in pieces of a few milliseconds, between
- * which it answers.
+ * The event loop must never stall for long, or our leases would expire and the
+ * other nodes would evict us. It reads and writes logs itself, because the page
+ * cache makes that fast. Slow operations are handled in one of two ways:
+ *
+ *   - A call that can block, such as fsync() or getaddrinfo(), becomes a job
+ *     for a worker thread.
+ *   - A long computation, such as recovery, is split into short steps.
  */
 
-/* ---- Jobs: the only data that changes and that two threads see, but one after
- * the other. */
+#define SLOW_SYNC_MS     2000 /* With -sync always, a slower disk is avoided. */
+#define RECOVERY_STEP_MS 5
 
-/* Looks up the address of a host, which may take seconds. With AI_NUMERICHOST
-   it takes no time, and finds only what is an address already. */
-static void endpoint_find(struct endpoint *at, int flags) {
-    bool both = !strcmp(at->host, "localhost"); /* IPv4 and IPv6 */
-    struct addrinfo hints = {.ai_socktype = SOCK_STREAM,
-                             .ai_flags = flags,
-                             .ai_family = both ? AF_INET : AF_UNSPEC};
-    struct addrinfo *found, *next;
-    char port[16], bare[HOST_LIMIT + 1];
-    bool six = sscanf(at->host, "[%255[^]]", bare) == 1;
+/* ---- Jobs. */
 
-    snprintf(port, sizeof port, "%u", at->port);
-    if (getaddrinfo(six ? bare : at->host, port, &hints, &found) != 0)
+enum job_kind {
+    JOB_SYNC,
+    JOB_TRUNCATE,
+    JOB_CLOSE, /* Closing a deleted file frees its blocks, which takes time. */
+    JOB_RESOLVE
+};
+
+/* A job carries copies of everything that the worker needs. */
+struct job {
+    enum job_kind kind;
+    int error; /* The result: 0 or an errno. */
+
+    /* For the jobs that operate on a file. */
+    int fd; /* The worker closes it. */
+    bool syncs_directory;
+    uint64_t new_size; /* Only for JOB_TRUNCATE. */
+    unsigned partition_id;
+    uint64_t log_generation, last_version; /* When the job was submitted. */
+
+    /* For JOB_RESOLVE. */
+    struct endpoint endpoint;
+    struct endpoint *destination; /* Where the event loop stores the result. */
+};
+
+/* Resolve an endpoint's host, or leave the endpoint unchanged on failure. If
+ * the host has several addresses, each call picks the next one. This can block
+ * for seconds, unless `flags` is AI_NUMERICHOST. */
+static void endpoint_resolve(struct endpoint *endpoint, int flags) {
+    struct addrinfo hints = {.ai_socktype = SOCK_STREAM, .ai_flags = flags};
+    struct addrinfo *addresses;
+    char port[16], unbracketed[HOST_MAX + 1];
+    const char *host = endpoint->host;
+
+    /* All nodes must agree on whether "localhost" means IPv4 or IPv6. */
+    hints.ai_family = strcmp(host, "localhost") == 0 ? AF_INET : AF_UNSPEC;
+    if (sscanf(host, "[%255[^]]", unbracketed) == 1)
+        host = unbracketed;
+    snprintf(port, sizeof port, "%u", endpoint->port);
+    if (getaddrinfo(host, port, &hints, &addresses) != 0)
         return;
-    next = found;
-    for (unsigned i = at->tried; i > 0 && next->ai_next != NULL; i--)
-        next = next->ai_next; /* each time another one */
-    at->tried = next->ai_next != NULL ? at->tried + 1 : 0;
-    at->n = next->ai_addrlen;
-    memcpy(&at->address, next->ai_addr, next->ai_addrlen);
-    freeaddrinfo(found);
+
+    const struct addrinfo *chosen = addresses;
+    for (unsigned i = 0; i < endpoint->next_address && chosen->ai_next; i++)
+        chosen = chosen->ai_next;
+    endpoint->next_address = chosen->ai_next ? endpoint->next_address + 1 : 0;
+    endpoint->address_len = chosen->ai_addrlen;
+    memcpy(&endpoint->address, chosen->ai_addr, chosen->ai_addrlen);
+    freeaddrinfo(addresses);
 }
 
-/* Waits for a job, does it, and gives it back. */
-static void job_step(void) {
+/* Sync a file, and then truncate it if the job says so. Return 0 or an
+ * errno. */
+static int worker_sync_file(const struct job *job) {
+    if (fsync(job->fd) != 0)
+        return errno;
+    if (job->syncs_directory && fsync(node->disk.directory_fd) != 0)
+        return errno;
+    if (job->kind == JOB_TRUNCATE &&
+        ftruncate(job->fd, (off_t)job->new_size) != 0)
+        return errno;
+    return 0;
+}
+
+/* Wait for one job, run it, and hand it back to the event loop. */
+static void worker_step(void) {
+    struct workers *workers = &node->workers;
     struct job *job;
 
-    pthread_mutex_lock(&node->todo_lock);
-    ssize_t n = read(node->todo[0], &job, sizeof job);
-    pthread_mutex_unlock(&node->todo_lock);
-    if (n != sizeof job)
+    pthread_mutex_lock(&workers->read_lock);
+    ssize_t len = read(workers->job_pipe[0], &job, sizeof job);
+    pthread_mutex_unlock(&workers->read_lock);
+    if (len != sizeof job)
         return;
-    if (job->fd >= 0) {
-        bool fine = (job->serial == 0 || fsync(job->fd) == 0) &&
-                    (!job->names || fsync(node->directory) == 0) &&
-                    (job->cut == 0 || ftruncate(job->fd, (off_t)job->cut) == 0);
 
-        job->error = fine ? 0 : errno;
+    switch (job->kind) {
+    case JOB_SYNC:
+    case JOB_TRUNCATE:
+        job->error = worker_sync_file(job);
         close(job->fd);
-    } else {
-        endpoint_find(&job->found, 0);
+        break;
+    case JOB_CLOSE:
+        close(job->fd);
+        break;
+    case JOB_RESOLVE:
+        endpoint_resolve(&job->endpoint, 0);
+        break;
     }
-    if (write(node->done[1], &job, sizeof job) < 0)
-        die("a job cannot be given back");
+    if (write(workers->result_pipe[1], &job, sizeof job) < 0)
+        panic("a job cannot be given back");
 }
 
-static void *jobs_run(void *unused) {
-    while (true)
-        job_step();
+static void *worker_main(void *unused) {
+    for (;;)
+        worker_step();
     return unused;
 }
 
-/* Gives a job away. false: there are too many; the caller tries again later. */
-static bool job_add(const struct job *what) {
-    struct job *job = memory(NULL, 1, sizeof *job);
+/* Queue a copy of a job. Return false if the queue is full. Either way, the
+ * caller no longer owns the job's file descriptor. */
+static bool job_submit(const struct job *prototype) {
+    struct job *job = xrealloc(NULL, 1, sizeof *job);
 
-    *job = *what;
-    if (write(node->todo[1], &job, sizeof job) == sizeof job)
+    *job = *prototype;
+    if (write(node->workers.job_pipe[1], &job, sizeof job) == sizeof job)
         return true;
-    if (job->fd >= 0)
+    if (job->kind != JOB_RESOLVE)
         close(job->fd);
     free(job);
     return false;
 }
 
-/* Closes a file that has lost its name: the system frees what it had, which can
-   take long, and is given away like a sync. */
+/* ---- Syncing and truncating logs. */
+
+/* Make the event loop call partition_step() in this iteration or the next. */
+static void partition_schedule(const struct partition *partition) {
+    node->loop.is_partition_scheduled[partition->id] = true;
+}
+
+/* Release a log whose file has been deleted or replaced. */
 static void log_close(struct log *log) {
     if (log->fd >= 0)
-        job_add(&(struct job){.fd = log->fd});
-    log_forget(log);
+        job_submit(&(struct job){.kind = JOB_CLOSE, .fd = log->fd});
+    log_reset_index(log);
 }
 
-/* ---- Syncing. */
-
-/* Something has happened to a partition: part_step() will look at it. */
-static void part_touch(const struct part *part) {
-    node->touched[part->number] = 1;
+/* Complete a sync or truncate job and submit it. Return false if we are out of
+ * file descriptors or the queue is full. */
+static bool log_submit_job(struct log *log, struct job job) {
+    /* We may close log->fd while the job is running, so it gets a duplicate. */
+    job.fd = fcntl(log->fd, F_DUPFD_CLOEXEC, 0);
+    job.syncs_directory = log->is_name_unsynced;
+    job.partition_id = log->partition_id;
+    job.last_version = log->last_version;
+    log->job_started_at = node->now;
+    return job.fd >= 0 && job_submit(&job);
 }
 
-/* Has a log synced, or made shorter. serial: what the log has then. */
-static bool log_job(struct log *log, uint64_t serial, uint64_t cut) {
-    struct job job = {.fd = fcntl(log->fd, F_DUPFD_CLOEXEC, 0),
-                      .partition = log->partition,
-                      .serial = serial,
-                      .version = log->last,
-                      .names = log->fresh,
-                      .cut = cut};
-
-    log->synced_at = node->now;
-    return job.fd >= 0 && job_add(&job); /* out of descriptors: tried again */
-}
-
-/* Begins to sync a log, if there is anything that is not on the disk. */
-static void log_sync(struct log *log) {
-    if (log->syncing || !log->loaded || log->fd < 0 || log->failed ||
-        (log->synced == log->last && !log->fresh))
+/* Start a sync, unless one is running or there is nothing to sync. */
+static void log_start_sync(struct log *log) {
+    if (log->has_job || !log->is_indexed || log->fd < 0 || log->io_error != 0)
         return;
-    log->syncing = log_job(log, log->serial, 0);
+    if (log->synced_version == log->last_version && !log->is_name_unsynced)
+        return;
+    log->has_job = log_submit_job(
+        log, (struct job){.kind = JOB_SYNC, .log_generation = log->generation});
 }
 
-/* Begins to cut off what is newer than a version, if that can be done now.
-   First the header says, on the disk, that less is there: else a loss of power
-   would look like damage. A job makes the file shorter, and log_sync_done()
-   forgets what is known of the records. Then load_step() reads again those that
-   are left. */
-static void log_cut(struct log *log, uint64_t version) {
-    uint64_t last, at = log_offset(log, version, &last);
-
-    log->synced = min(log->synced, last);
-    if (at != 0 && log_head_write(log) == 0 &&
-        log_job(log, node->serials + 1, at)) {
-        log->serial = ++node->serials;
-        log->syncing = true;
-        log->loaded = false;
-    }
-}
-
-/* A sync or a cut has ended. It counts if the log was not cut or replaced
-   since. */
-static void log_sync_done(const struct job *job) {
-    struct part *part = &node->parts[job->partition];
-    struct log *log = &part->log;
-
-    if (node->compacting == part && node->copy.serial == job->serial)
-        log = &node->copy;
-    if (log->serial != job->serial)
-        return;
-    part_touch(part);
-    log->syncing = false;
-    if (job->error != 0) {
-        say("error", "the disk failed: file=%s error=\"%s\"", log->name,
-            strerror(job->error));
-        log->failed = job->error; /* nobody knows what it has kept */
-        log->loaded = true;       /* if it was to be cut, it was not */
-        return;
-    }
-    if (job->cut != 0) {
-        log_forget(log);
-        node->loading = (unsigned)min(node->loading, part->number);
-        return;
-    }
-    /* Too slow: replica_lost() takes it out, and part_follow() keeps it out. */
-    if (node->always && log == &part->log &&
-        node->now > log->synced_at + STUCK_MS)
-        node->slow_until = node->now + SLOW_MS;
-    log->fresh = log->fresh && !job->names;
-    if (!log->fresh) /* else another file may be there after a loss of power */
-        log->synced = job->version;
-    log_head_write(log);
-}
-
-/* ---- Reading the logs: at a start, and what is left of one that was cut.
+/* Start removing all records that are newer than `version`. If that is not
+ * possible now, the log keeps them and the caller must try again.
  *
- * A log is good up to its first bad record. What was never synced may be torn
- * by a loss of power, and is cut off; the header says up to which version all
- * was. Anything else is damage, and refused. */
+ * The worker first syncs the lower synced version in the header, and only then
+ * shortens the file. In the opposite order, a power failure could leave a file
+ * that lacks synced records, which recovery would take for corruption. The
+ * index cannot undo records, so recovery rebuilds it afterwards. */
+static void log_start_truncate(struct log *log, uint64_t version) {
+    struct log_position end;
+    bool is_found = log_seek(log, version, &end);
 
-static void __attribute__((noreturn))
-load_refuse(const struct log *log, uint64_t at) {
-    give_up(1,
-            "%s/%s is damaged at byte %" PRIu64 ": remove it, and others "
-            "bring it back; alone restore it, or start with -acceptDamage",
-            node->flags.data, log->name, at);
+    log->synced_version = min(log->synced_version, end.version);
+    if (!is_found || log_write_header(log) != 0)
+        return;
+
+    struct job job = {.kind = JOB_TRUNCATE,
+                      .log_generation = node->last_log_generation + 1,
+                      .new_size = end.offset};
+    if (!log_submit_job(log, job))
+        return;
+    log->generation = ++node->last_log_generation;
+    log->has_job = true;
+    log->is_indexed = false;
 }
 
-/* Opens a log. false: there is none. */
-static bool load_open(struct log *log) {
-    uint64_t cluster;
-    char lost[16];
+static bool log_sync_is_overdue(const struct log *log) {
+    return node->now > log->job_started_at + SLOW_SYNC_MS;
+}
+
+/* Record that the records covered by a sync job are durable. */
+static void log_finish_sync(struct log *log, const struct job *job) {
+    if (job->syncs_directory)
+        log->is_name_unsynced = false;
+
+    /* The records are not durable as long as the file's name is not. */
+    if (!log->is_name_unsynced)
+        log->synced_version = job->last_version;
+
+    /* The header reaches the disk with the next sync. It may thus understate
+     * what is durable, but it never overstates it. */
+    log_write_header(log);
+}
+
+/* Apply the result of a sync or truncate job, unless its file has been replaced
+ * or truncated since the job was submitted. */
+static void log_finish_job(const struct job *job) {
+    struct partition *partition = &node->partitions[job->partition_id];
+    struct compaction *compaction = &node->compaction;
+    bool is_for_copy = compaction->partition == partition &&
+                       compaction->copy.generation == job->log_generation;
+    struct log *log = is_for_copy ? &compaction->copy : &partition->log;
+
+    if (log->generation != job->log_generation)
+        return;
+    partition_schedule(partition);
+    log->has_job = false;
+    if (job->error != 0) {
+        /* After a failed fsync(), the file's contents can't be trusted. */
+        server_log("error", "the disk failed: file=%s error=\"%s\"", log->name,
+                   strerror(job->error));
+        log->io_error = job->error;
+        log->is_indexed = true; /* A failed truncation keeps the old index. */
+    } else if (job->kind == JOB_TRUNCATE) {
+        log_reset_index(log);
+        if (partition->id < node->recovery.next_partition)
+            node->recovery.next_partition = partition->id;
+    } else {
+        if (node->sync_always && !is_for_copy && log_sync_is_overdue(log))
+            node->disk.slow_until = node->now + SLOW_DISK_MS;
+        log_finish_sync(log, job);
+    }
+}
+
+/* Store a resolved address, unless the endpoint has changed in the meantime. */
+static void endpoint_finish_resolve(const struct job *job) {
+    struct endpoint *endpoint = job->destination;
+
+    if (strcmp(endpoint->host, job->endpoint.host) != 0 ||
+        endpoint->port != job->endpoint.port)
+        return;
+    *endpoint = job->endpoint;
+    endpoint->is_resolving = false;
+}
+
+/* Apply the results of all finished jobs. */
+static void jobs_collect(void) {
+    struct job *job;
+
+    while (read(node->workers.result_pipe[0], &job, sizeof job) == sizeof job) {
+        if (job->kind == JOB_RESOLVE)
+            endpoint_finish_resolve(job);
+        else if (job->kind != JOB_CLOSE)
+            log_finish_job(job);
+        free(job);
+    }
+}
+
+/* ---- Recovery, which builds the index of a log by scanning it.
+ *
+ * This happens at startup and after a truncation. The synced version in the
+ * header tells us what an unreadable record means. If the record was never
+ * synced, it is a torn write from a power failure, and we truncate the log
+ * there. Otherwise the disk has lost data. In that case we do not start, unless
+ * the operator has passed -acceptDamage. */
+
+static void NORETURN exit_corrupt_log(const struct log *log, uint64_t offset) {
+    exit_with(EXIT_FAILURE,
+              "%s/%s is damaged at byte %" PRIu64
+              ": remove it, and others bring it back; alone restore it, or "
+              "start with -acceptDamage",
+              node->flags.data_path, log->name, offset);
+}
+
+/* Rename a file that has no header, in case the operator wants to look at
+ * it. */
+static void recovery_set_aside(struct log *log) {
+    char new_name[16];
+
+    close(log->fd);
+    log->fd = -1;
+    snprintf(new_name, sizeof new_name, "%03u.lost", log->partition_id);
+    server_log("warning", "%s was never synced, and is %s now", log->name,
+               new_name);
+    rename(log->name, new_name);
+}
+
+/* Open a log's file and read its header. If there is no usable file, log->fd
+ * stays -1. Exit if the file is corrupt or belongs somewhere else. */
+static void recovery_open(struct log *log) {
+    struct log_header header;
 
     log->fd = open(log->name, O_RDWR | O_CLOEXEC);
     if (log->fd < 0 && errno == ENOENT)
-        return false;
-    if (log->fd < 0)
-        give_up(1, "cannot open %s/%s: %s", node->flags.data, log->name,
-                strerror(errno));
-    bool fine = log_head_read(log, &cluster);
-    if (fine && (cluster != node->cluster.id ||
-                 log->partition != (unsigned)atoi(log->name)))
-        give_up(1, "%s/%s is not the log that was here: restore it, and `node`",
-                node->flags.data, log->name);
-    if (!fine && cluster != 0 && !node->flags.accept_damage)
-        load_refuse(log, 0);
-    if (fine || cluster != 0)
-        return true;
-    close(log->fd); /* the machine went down before anything was synced */
-    log->fd = -1;
-    snprintf(lost, sizeof lost, "%03u.lost", log->partition);
-    say("warning", "%s was never synced, and is %s now", log->name, lost);
-    rename(log->name, lost);
-    return false;
-}
-
-/* Goes behind a bad record, to the next good one or to the end. */
-static void scan_beyond(struct scan *s, uint64_t version) {
-    struct record r;
-
-    for (s->at += RECORD_HEAD; s->at < s->end; s->at++)
-        if (record_parse(scan_window(s, HEAD_ROOM), &r) &&
-            r.version > version && r.all.n <= s->end - s->at)
-            return;
-    s->at = s->end;
-}
-
-/* What to do about a record that is not good, or not there. After the start, a
-   log that was cut is read again: the leader has what is behind the damage. If
-   damage is accepted, a node alone keeps what follows: the bad bytes become the
-   value of a deletion of no key, which is a record like others. */
-static void load_bad(struct log *log, struct scan *s) {
-    struct record hole = {.kind = DELETION, .version = log->last + 1};
-    bool torn = log->last >= log->synced;
-
-    if (!torn && !node->flags.accept_damage && !node->loaded)
-        load_refuse(log, log->size);
-    if (torn || node->joined)
-        s->at = s->end;
-    else
-        scan_beyond(s, log->last);
-    say("warning", "%s: file=%s from=%" PRIu64 " bytes=%" PRIu64,
-        torn ? "an unfinished record is cut off" : "damage is accepted",
-        log->name, log->size, s->at - log->size);
-    if (s->at >= s->end) {
-        log->synced = min(log->synced, log->last);
-        if (log_head_write(log) != 0 ||
-            ftruncate(log->fd, (off_t)log->size) != 0)
-            log->failed = errno;
         return;
+    if (log->fd < 0)
+        exit_with(EXIT_FAILURE, "cannot open %s/%s: %s", node->flags.data_path,
+                  log->name, strerror(errno));
+
+    switch (log_read_header(log->fd, &header)) {
+    case LOG_HEADER_VALID:
+        if (header.cluster_id != node->cluster.id ||
+            header.partition_id != log->partition_id)
+            exit_with(
+                EXIT_FAILURE,
+                "%s/%s is not the log that was here: restore it, and `node`",
+                node->flags.data_path, log->name);
+        log->compaction_horizon = header.compaction_horizon;
+        log->synced_version = header.synced_version;
+        break;
+    case LOG_HEADER_BLANK:
+        recovery_set_aside(log);
+        break;
+    case LOG_HEADER_CORRUPT:
+        if (!node->flags.accept_damage)
+            exit_corrupt_log(log, 0);
+        log->synced_version = UINT64_MAX; /* Any record may have been synced. */
+        break;
     }
-    uint64_t lost = s->at - log->size;
-    if (lost > RECORD_MAX) /* the rest is large enough for another one */
-        lost = RECORD_MAX - RECORD_HEAD;
-    s->at = log->size;
-    hole.value = slice_skip(scan_window(s, lost), RECORD_HEAD);
-    hole.value.n = lost - RECORD_HEAD;
-    node->record.n = 0;
-    record_add(&node->record, &hole);
-    if (write_at(log->fd, hole.all.p, hole.all.n, log->size, true) != 0)
-        give_up(1, "cannot write to %s/%s", node->flags.data, log->name);
-    node->window.n = 0; /* it is read again */
 }
 
-/* Reads on in a log, until a time. Heads and keys are enough, but for what was
-   not synced. Whether it has come to the end. */
-static bool load_log(struct log *log, uint64_t until) {
-    struct scan s = log_scan(log, log->size);
-    struct record r;
+/* Advance a scan from a corrupt record to the next plausible record that is
+ * newer than `version`, or to the end. */
+static void scan_skip_corruption(struct scan *scan, uint64_t version) {
+    struct record record;
 
-    s.end = (uint64_t)lseek(log->fd, 0, SEEK_END); /* the length of the file */
-    while (s.at < s.end && now_ms() < until)
-        if (scan_next(&s, log->last >= log->synced, &r) &&
-            r.version > log->last)
-            log_note(log, &r);
+    scan->offset += RECORD_HEADER_SIZE;
+    for (; scan->offset < scan->end; scan->offset++) {
+        if (!record_decode_prefix(scan_peek(scan, RECORD_PREFIX_MAX), &record))
+            continue;
+        if (record.version > version &&
+            record.encoded.len <= scan->end - scan->offset)
+            return;
+    }
+    scan->offset = scan->end;
+}
+
+/* Truncate the file after the last record that has been indexed. */
+static void recovery_truncate(struct log *log) {
+    log->synced_version = min(log->synced_version, log->last_version);
+
+    int error = log_write_header(log);
+    if (error == 0 && ftruncate(log->fd, (off_t)log->size) != 0)
+        error = errno;
+    if (error != 0)
+        log->io_error = error;
+}
+
+/* Turn the corrupt bytes from log->size up to the scan's offset into a harmless
+ * record: a tombstone for the empty key, with those bytes as its value. Rewind
+ * the scan, so that it reads the new record next. */
+static void recovery_write_filler(struct log *log, struct scan *scan) {
+    struct record filler = {.kind = RECORD_TOMBSTONE,
+                            .version = log->last_version + 1};
+    struct buf encoded = {0};
+    uint64_t size = scan->offset - log->size;
+
+    /* A long gap takes several fillers. Leave space for the next one's
+     * header. */
+    if (size > RECORD_MAX)
+        size = RECORD_MAX - RECORD_HEADER_SIZE;
+    scan->offset = log->size;
+    filler.value = slice_skip(scan_peek(scan, size), RECORD_HEADER_SIZE);
+    filler.value.len = size - RECORD_HEADER_SIZE;
+    record_encode(&encoded, &filler);
+    if (file_write_at(log->fd, encoded.data, encoded.len, log->size,
+                      USE_RESERVE) != 0)
+        exit_with(EXIT_FAILURE, "cannot write to %s/%s", node->flags.data_path,
+                  log->name);
+    buf_free(&encoded);
+    scan->buffer->len = 0; /* The buffered bytes are out of date. */
+}
+
+/* Deal with an unreadable or missing record at log->size. */
+static void recovery_handle_bad_record(struct log *log, struct scan *scan) {
+    bool is_torn_write = log->last_version >= log->synced_version;
+
+    /* After startup we only rescan logs that the leader can repair. */
+    bool may_drop = node->flags.accept_damage || node->recovery.is_startup_done;
+    if (!is_torn_write && !may_drop)
+        exit_corrupt_log(log, log->size);
+
+    /* A replicated log must not have gaps, so only a standalone node can keep
+     * the records that come after the corruption. */
+    if (is_torn_write || node->has_joined_cluster)
+        scan->offset = scan->end;
+    else
+        scan_skip_corruption(scan, log->last_version);
+
+    server_log("warning", "%s: file=%s from=%" PRIu64 " bytes=%" PRIu64,
+               is_torn_write ? "an unfinished record is cut off"
+                             : "damage is accepted",
+               log->name, log->size, scan->offset - log->size);
+    if (scan->offset >= scan->end)
+        recovery_truncate(log);
+    else
+        recovery_write_filler(log, scan);
+}
+
+/* Index more of a log until the deadline. Return true if the log is done. */
+static bool recovery_scan(struct log *log, uint64_t deadline) {
+    struct scan scan = scan_begin(log, log->size, &node->read_buffer);
+    struct record record;
+
+    scan.end = (uint64_t)lseek(log->fd, 0, SEEK_END);
+    while (scan.offset < scan.end && now_ms() < deadline) {
+        /* A synced value cannot be torn, so we verify it only when it is read.
+         * That keeps startup fast. */
+        bool is_synced = log->last_version < log->synced_version;
+        bool is_readable =
+            scan_next(&scan, is_synced ? PREFIX_ONLY : WHOLE_RECORD, &record);
+
+        if (is_readable && record.version > log->last_version)
+            log_index_record(log, &record);
         else
-            load_bad(log, &s);
-    if (s.at >= s.end && log->last < log->synced)
-        load_bad(log, &s);
-    return s.at >= s.end;
-}
-
-/* Reads logs for some milliseconds. */
-static void load_step(void) {
-    const uint64_t until = now_ms() + 5;
-
-    for (; node->loading < node->partitions && now_ms() < until;) {
-        struct log *log = &node->parts[node->loading].log;
-
-        if (log->syncing && !log->loaded)
-            return; /* it is still being cut */
-        log->loaded = log->loaded || (log->fd < 0 && !load_open(log)) ||
-                      load_log(log, until);
-        node->loading += log->loaded;
+            recovery_handle_bad_record(log, &scan);
     }
-    node->loaded |= node->loading == node->partitions;
-    node->at_once = true;
+    if (scan.offset < scan.end)
+        return false;
+
+    /* The file may end before the last record that was synced. */
+    if (log->last_version < log->synced_version)
+        recovery_handle_bad_record(log, &scan);
+    return true;
 }
 
-/* Looks how much is free, and how much has to stay so: enough to compact the
-   largest log, what its copy has already taken included, and some more for
-   deletions and for what followers still get. Root may use what is kept for it.
-   With a quota there may be less than the system says, so a part of that is
-   taken beforehand. */
-static void room_look(void) {
+/* Spend a few milliseconds on the logs that are not indexed yet. */
+static void recovery_step(void) {
+    struct recovery *recovery = &node->recovery;
+    uint64_t deadline = now_ms() + RECOVERY_STEP_MS;
+
+    while (recovery->next_partition < node->partition_count &&
+           now_ms() < deadline) {
+        struct log *log = &node->partitions[recovery->next_partition].log;
+
+        if (!log->is_indexed) {
+            if (log->has_job)
+                return; /* A worker is still truncating it. */
+            if (log->fd < 0)
+                recovery_open(log);
+            log->is_indexed = log->fd < 0 || recovery_scan(log, deadline);
+        }
+        if (log->is_indexed)
+            recovery->next_partition++;
+    }
+    if (recovery->next_partition == node->partition_count)
+        recovery->is_startup_done = true;
+    node->loop.has_more_work = true;
+}
+
+/* ---- Disk space.
+ *
+ * We stop accepting writes well before the disk is really full. The headroom
+ * that stays free is enough to compact the largest log, plus a margin for
+ * tombstones and for records that are already on their way to us. A quota can
+ * make writes fail sooner than statvfs() predicts, so we also allocate part of
+ * the margin in advance, as the reserve file. */
+
+#define DISK_MARGIN_MAX (32 * MIB)
+
+/* Restore the reserve to `size` bytes, provided that `probe_size` bytes can be
+ * allocated. Return 0 or an errno. */
+static int disk_refill_reserve(uint64_t size, uint64_t probe_size) {
+    struct disk_state *disk = &node->disk;
+    struct stat file = {0};
+
+    fstat(disk->reserve_fd, &file);
+    disk->reserve_bytes =
+        min((uint64_t)file.st_size, (uint64_t)file.st_blocks * 512);
+    if (disk->reserve_bytes >= probe_size)
+        return 0;
+
+    int error = posix_fallocate(disk->reserve_fd, 0, (off_t)probe_size);
+    if (error == 0)
+        disk->reserve_bytes = size;
+    if (ftruncate(disk->reserve_fd, (off_t)disk->reserve_bytes) != 0)
+        return errno;
+    return error;
+}
+
+/* Measure the free space, refill the reserve, and update disk.is_full. */
+static void disk_check_space(void) {
+    struct disk_state *disk = &node->disk;
     struct statvfs fs;
-    struct stat st = {0};
 
     if (statvfs(".", &fs) != 0)
         return;
-    fstat(node->reserve, &st); /* if it is there */
-    uint64_t some = min((uint64_t)32 << 20, fs.f_blocks * fs.f_frsize / 16);
-    node->kept = some;
-    for (unsigned i = 0; i < node->partitions; i++)
-        node->kept = max(node->kept, node->parts[i].log.live + some);
-    node->free = (geteuid() == 0 ? fs.f_bfree : fs.f_bavail) * fs.f_frsize;
-    if (node->compacting != NULL)
-        node->free += node->copy.size;
-    /* The disk has room again when as much more can be had, too. */
-    uint64_t keep = some / 4, want = node->full ? 2 * keep : keep;
-    int error = 0;
-    node->reserved = min((uint64_t)st.st_size, (uint64_t)st.st_blocks * 512);
-    if (node->reserved < want) {
-        error = posix_fallocate(node->reserve, 0, (off_t)want);
-        node->reserved = error == 0 ? keep : node->reserved;
-        if (ftruncate(node->reserve, (off_t)node->reserved) != 0)
-            error = errno;
-    }
-    /* After other errors no room can be kept there. */
-    room_note(node->free <= node->kept + want - keep || no_space(error));
+    uint64_t margin = min(DISK_MARGIN_MAX, fs.f_blocks * fs.f_frsize / 16);
+    uint64_t largest_log = 0;
+    for (unsigned i = 0; i < node->partition_count; i++)
+        largest_log =
+            max(largest_log, node->partitions[i].log.index.live_bytes);
+    disk->headroom_bytes = largest_log + margin;
+
+    /* A compaction's copy is using the headroom for its intended purpose. */
+    disk->free_bytes =
+        (geteuid() == 0 ? fs.f_bfree : fs.f_bavail) * fs.f_frsize;
+    if (node->compaction.partition != NULL)
+        disk->free_bytes += node->compaction.copy.size;
+
+    /* A full disk needs extra space to recover, so the state does not flap. */
+    uint64_t reserve = margin / 4;
+    uint64_t hysteresis = disk->is_full ? reserve : 0;
+    int error = disk_refill_reserve(reserve, reserve + hysteresis);
+    disk_set_full(is_out_of_space(error) ||
+                  disk->free_bytes <= disk->headroom_bytes + hysteresis);
 }
 
-/* -------------------------------------------------------------- HTTP as text
+/* --------------------------------------------------------------- HTTP parser
  *
- * What a client's request says. The head is a request line, then fields, a line
- * each, then an empty line: its end is found first, then it is parsed as a
- * whole. A body follows that has a length, or comes in chunks.
+ * We first wait for the empty line that ends a request's headers, and then
+ * parse them in one pass. These functions look only at the bytes they are
+ * given.
  *
- * These functions look at bytes only, not at the node. Where the standards (RFC
- * 9110 and 9112) leave a choice they are strict: if a proxy in front of the
- * node saw the end of a request elsewhere than the node does, somebody could
- * hide a second request in the first one.
- *
- * A refusal is a text: the status, a blank, and a line that says why and what
- * to do. NULL: nothing is refused.
+ * Where RFC 9110 and RFC 9112 allow a choice, the parser is strict. If it
+ * disagreed with a proxy about where a request ends, an attacker could smuggle
+ * a second request inside the first.
  */
 
-/* Looks for the empty line that ends a head. The length with that line; 0: more
-   is needed, or it is refused. *scanned remembers where the next line begins.
-   */
-static size_t http_head_end(struct slice in, size_t *scanned,
-                            const char **refusal) {
-    struct slice rest = slice_skip(in, *scanned), line;
+/* The punctuation that is allowed in each kind of text. */
+#define HTTP_TOKEN_CHARS  "!#$%&'*+-.^_`|~"
+#define HTTP_TARGET_CHARS "!\"$%&'()*+,-./:;<=>?@[\\]^_`{|}~"
+#define HTTP_HOST_CHARS   "-._~:[]"
 
-    for (;;) {
-        bool whole = slice_cut(&rest, '\n', &line);
-        size_t end = whole ? in.n - rest.n : in.n;
+#define ETAG_DIGITS        16 /* An ETag is a version, in hexadecimal. */
+#define LIST_LIMIT_DEFAULT 1000
 
-        if (*scanned == 0 && end > LINE_LIMIT)
-            *refusal = "414 the request line is over 8 KiB: shorten it";
-        else if (end > HEAD_MAX)
-            *refusal = "431 the header is over 16 KiB: send fewer fields";
-        if (!whole || *refusal != NULL)
-            return 0;
-        *scanned = end;
-        if (line.n <= 1) /* its CR; http_parse() refuses lines without */
-            return end;
-    }
+enum parse_result { PARSE_COMPLETE, PARSE_INCOMPLETE, PARSE_INVALID };
+
+static bool http_is_read(const struct http *http) {
+    return http->method == HTTP_GET || http->method == HTTP_HEAD;
 }
 
-/* What the names of methods and fields have beside letters and digits (RFC
-   9110, 5.6.2). */
-static const char token[] = "!#$%&'*+-.^_`|~";
-
-/* Takes the next word of a comma-separated list; false: there is none. */
-static bool list_next(struct slice *list, struct slice *word) {
-    bool more = slice_next(list, ',', word);
-
-    if (more)
-        *word = slice_trim(*word);
-    return more;
+static bool http_has_value(const struct http *http) {
+    return http->method == HTTP_PUT || http->method == HTTP_POST;
 }
 
-static bool list_has(struct slice list, const char *text) {
-    struct slice word;
+/* Take the next item of a comma-separated list. Return false at its end. */
+static bool comma_list_next(struct slice *list, struct slice *item) {
+    if (!slice_next(list, ',', item))
+        return false;
+    *item = slice_trim(*item);
+    return true;
+}
 
-    while (list_next(&list, &word))
-        if (slice_is_nocase(word, text))
+static bool comma_list_contains(struct slice list, const char *text) {
+    struct slice item;
+
+    while (comma_list_next(&list, &item))
+        if (slice_equals_nocase(item, text))
             return true;
     return false;
 }
 
-/* METHOD SP target SP HTTP/1.x */
-static const char *http_request_line(struct slice line, struct http *h) {
-    static const char *const names[] = {"GET",     "HEAD",   "PUT",
-                                        "POST",    "DELETE", "PATCH",
-                                        "OPTIONS", "TRACE",  "CONNECT"};
-    struct slice name;
-
-    h->line = line;
-    if (!slice_cut(&line, ' ', &name) || !slice_only(name, token) ||
-        !slice_cut(&line, ' ', &h->query) || !slice_begins(h->query, "/") ||
-        !slice_begins(line, "HTTP/1.") || line.n != 8 || !isdigit(line.p[7]))
-        return "400 the request line must be METHOD /key HTTP/1.1";
-    h->minor = line.p[7] - '0';
-    if (!slice_only(h->query, "!\"$%&'()*+,-./:;<=>?@[\\]^_`{|}~"))
-        return "400 the path has bytes that must be percent-encoded";
-    slice_next(&h->query, '?', &h->path);
-    while (h->method <= CONNECT && !slice_is(name, names[h->method]))
-        h->method++;
-    return NULL;
-}
-
-/* The fields of interest, and where their values go; others are skipped. */
-#define FIELD(name, member) \
-    { name, sizeof name - 1, offsetof(struct http, member) }
-
-static const struct {
-    const char *name;
-    size_t n, at;
-} http_fields[] = {
-    FIELD("Host", host),          FIELD("Content-Length", content_length),
-    FIELD("Content-Type", type),  FIELD("Connection", connection),
-    FIELD("Expect", expectation), FIELD("Transfer-Encoding", transfer),
-    FIELD("If-Match", if_match),  FIELD("If-None-Match", if_none_match),
-    FIELD("Range", range),        FIELD("Authorization", authorization),
-    FIELD("If-Range", if_range),  FIELD("Content-Encoding", encoding),
-    FIELD("Content-Range", span),
-};
-
-/* Whether a line is free of control characters, tabs aside. */
-static bool line_clean(struct slice line) {
-    for (size_t i = 0; i < line.n; i++)
-        if ((line.p[i] < ' ' && line.p[i] != '\t') || line.p[i] == 127)
-            return false;
+/* Remove the CR at the end of a line. Return false if there is none. */
+static bool line_strip_cr(struct slice *line) {
+    if (line->len == 0 || line->data[line->len - 1] != '\r')
+        return false;
+    line->len--;
     return true;
 }
 
-/* Notes one field. Each may be there once, since it would not be clear which
-   one counts; but for Connection, of which a "close" counts wherever it is. */
-static const char *http_field(struct slice line, struct http *h) {
-    struct slice name;
-
-    if (!slice_cut(&line, ':', &name) || !slice_only(name, token))
-        return "400 a header field must be Name: value";
-    line = slice_trim(line);
-    if (!line_clean(line))
-        return "400 a header field has a control character: leave it out";
-    for (size_t i = 0; i < sizeof http_fields / sizeof http_fields[0]; i++) {
-        struct slice *field = (void *)((uint8_t *)h + http_fields[i].at);
-
-        if (name.n != http_fields[i].n ||
-            !slice_is_nocase(name, http_fields[i].name))
-            continue;
-        if (field->p != NULL && field != &h->connection)
-            return "400 a header field is there twice: send it once";
-        if (field != &h->connection || !list_has(*field, "close"))
-            *field = line;
-    }
-    return NULL;
+static bool line_has_control_character(struct slice line) {
+    for (size_t i = 0; i < line.len; i++)
+        if (iscntrl(line.data[i]) && line.data[i] != '\t')
+            return true;
+    return false;
 }
 
-/* Works out what the fields mean for the body and the connection. */
-static const char *http_meaning(struct http *h) {
-    h->chunked = h->transfer.p != NULL;
-    h->expect = h->minor >= 1 && list_has(h->expectation, "100-continue");
-    h->keep = !list_has(h->connection, "close") &&
-              (h->minor >= 1 || list_has(h->connection, "keep-alive"));
-    if (h->content_length.p != NULL &&
-        !slice_number(h->content_length, 10, &h->length))
-        return "400 Content-Length must be a decimal number";
-    if (h->chunked && (h->content_length.p != NULL || h->minor == 0))
-        return "400 Transfer-Encoding wants HTTP/1.1, and no Content-Length";
-    if (h->chunked && !slice_is_nocase(h->transfer, "chunked"))
-        return "501 the only Transfer-Encoding is chunked";
-    if (h->host.n > 0 ? !slice_only(h->host, "-._~:[]")
-                      : h->minor >= 1 && h->host.p == NULL)
-        return "400 HTTP/1.1 wants a field Host: host:port";
-    return NULL;
-}
+/* ---- The request line and the headers. */
 
-/* Parses a whole head, which http_head_end() has measured. Slices in *h point
-   into it. After a refusal the connection must be closed. */
-static const char *http_parse(struct slice rest, struct http *h) {
-    const char *refusal = NULL;
+/* Find the empty line that ends the headers. Set *len to their length including
+ * that line, or to 0 if more input is needed. *scanned must start at 0; it
+ * saves later calls from searching the same input again. */
+static enum error http_find_headers_end(struct slice input, size_t *scanned,
+                                        size_t *len) {
+    struct slice rest = slice_skip(input, *scanned);
     struct slice line;
 
-    while (refusal == NULL && slice_cut(&rest, '\n', &line)) {
-        if (line.n == 0 || line.p[--line.n] != '\r')
-            return "400 a line must end in CR LF";
-        if (h->path.p == NULL)
-            refusal = http_request_line(line, h);
-        else if (line.n > 0)
-            refusal = http_field(line, h);
-    }
-    return refusal != NULL ? refusal : http_meaning(h);
-}
+    *len = 0;
+    for (;;) {
+        bool has_line = slice_split(&rest, '\n', &line);
+        size_t end = has_line ? input.len - rest.len : input.len;
 
-/* Reads what stands before the data of a chunk: the end of the one before, if
-   this is not the first, and a line with the size. Behind the last chunk, whose
-   size is 0, there may be fields, which nobody needs, and is an empty line. The
-   length of all that; 0: more is needed; -1: this is none. */
-static ssize_t chunk_begins(struct slice in, bool first, uint64_t *size) {
-    struct slice rest = in, line, number = {0};
-
-    if (!first && in.n >= 2 && !slice_begins(in, "\r\n"))
-        return -1;
-    if ((!first && !slice_cut(&rest, '\n', &line)) ||
-        !slice_cut(&rest, '\n', &line))
-        return in.n > LINE_LIMIT ? -1 : 0;
-    if (line.n == 0 || line.p[--line.n] != '\r' || !line_clean(line) ||
-        !slice_next(&line, ';', &number) || /* there may be an extension */
-        !slice_number(number, 16, size))
-        return -1;
-    if (*size > 0)
-        return (ssize_t)(in.n - rest.n);
-    struct http unused = {.path = in}; /* there is no request line */
-    const char *refusal = NULL;
-    size_t scanned = 0, n = http_head_end(rest, &scanned, &refusal);
-    if (n > 0)
-        refusal = http_parse((struct slice){rest.p, n}, &unused);
-    return refusal != NULL ? -1 : n > 0 ? (ssize_t)(in.n - rest.n + n) : 0;
-}
-
-/* Decodes percent-encoding, once; in a form, a + is a space. false: it is
-   malformed. */
-static bool percent_decode(struct slice s, bool form, struct buf *to) {
-    for (size_t i = 0; i < s.n; i++) {
-        uint64_t byte = form && s.p[i] == '+' ? ' ' : s.p[i];
-
-        if (byte == '%') {
-            if (s.n - i < 3 ||
-                !slice_number((struct slice){s.p + i + 1, 2}, 16, &byte))
-                return false;
-            i += 2;
+        if (*scanned == 0 && end > REQUEST_LINE_MAX)
+            return ERR_LINE_TOO_LONG;
+        if (end > HEADERS_MAX)
+            return ERR_HEADERS_TOO_LONG;
+        if (!has_line)
+            return ERR_NONE;
+        *scanned = end;
+        if (line.len <= strlen("\r")) {
+            *len = end;
+            return ERR_NONE;
         }
-        *buf_grow(to, 1) = (uint8_t)byte;
+    }
+}
+
+static enum http_method http_parse_method(struct slice name) {
+    static const struct {
+        const char *name;
+        enum http_method method;
+    } methods[] = {
+        {"GET", HTTP_GET},
+        {"HEAD", HTTP_HEAD},
+        {"PUT", HTTP_PUT},
+        {"POST", HTTP_POST},
+        {"DELETE", HTTP_DELETE},
+        {"PATCH", HTTP_UNSUPPORTED},
+        {"OPTIONS", HTTP_UNSUPPORTED},
+        {"TRACE", HTTP_UNSUPPORTED},
+        {"CONNECT", HTTP_UNSUPPORTED},
+    };
+
+    for (size_t i = 0; i < ARRAY_LENGTH(methods); i++)
+        if (slice_equals(name, methods[i].name))
+            return methods[i].method;
+    return HTTP_UNKNOWN;
+}
+
+/* Parse "METHOD /path?query HTTP/1.x". */
+static enum error http_parse_request_line(struct slice line,
+                                          struct http *http) {
+    const size_t minor_index = strlen("HTTP/1.");
+    struct slice method, target, protocol = line;
+
+    http->request_line = line;
+    if (!slice_split(&protocol, ' ', &method) ||
+        !slice_split(&protocol, ' ', &target))
+        return ERR_BAD_REQUEST_LINE;
+    if (!slice_is_word(method, HTTP_TOKEN_CHARS) ||
+        !slice_starts_with(target, "/"))
+        return ERR_BAD_REQUEST_LINE;
+    if (!slice_starts_with(protocol, "HTTP/1.") ||
+        protocol.len != minor_index + 1 || !isdigit(protocol.data[minor_index]))
+        return ERR_BAD_REQUEST_LINE;
+    http->minor_version = protocol.data[minor_index] - '0';
+    if (!slice_is_word(target, HTTP_TARGET_CHARS))
+        return ERR_BAD_PATH;
+    slice_next(&target, '?', &http->path);
+    http->query = target;
+    http->method = http_parse_method(method);
+    return ERR_NONE;
+}
+
+/* Return the field that stores a header, or NULL if we ignore that header. */
+static struct slice *http_header_field(struct http *http, struct slice name) {
+#define HEADER(name, field) \
+    { name, sizeof name - 1, offsetof(struct http, field) }
+    static const struct {
+        const char *name;
+        size_t len, offset;
+    } headers[] = {
+        HEADER("Host", host),
+        HEADER("Content-Length", content_length),
+        HEADER("Content-Type", content_type),
+        HEADER("Connection", connection),
+        HEADER("Expect", expect),
+        HEADER("Transfer-Encoding", transfer_encoding),
+        HEADER("If-Match", if_match),
+        HEADER("If-None-Match", if_none_match),
+        HEADER("Range", range),
+        HEADER("If-Range", if_range),
+        HEADER("Authorization", authorization),
+        HEADER("Content-Encoding", content_encoding),
+        HEADER("Content-Range", content_range),
+    };
+
+    for (size_t i = 0; i < ARRAY_LENGTH(headers); i++)
+        if (name.len == headers[i].len &&
+            slice_equals_nocase(name, headers[i].name))
+            return (void *)((char *)http + headers[i].offset);
+    return NULL;
+}
+
+/* Parse "Name: value". */
+static enum error http_parse_header(struct slice line, struct http *http) {
+    struct slice name;
+
+    if (!slice_split(&line, ':', &name) ||
+        !slice_is_word(name, HTTP_TOKEN_CHARS))
+        return ERR_BAD_HEADER;
+    struct slice value = slice_trim(line);
+    if (line_has_control_character(value))
+        return ERR_CONTROL_CHARACTER;
+
+    struct slice *field = http_header_field(http, name);
+    if (field == NULL)
+        return ERR_NONE;
+
+    /* Only Connection may be repeated, and any "close" in it takes effect. */
+    if (field == &http->connection) {
+        if (!comma_list_contains(*field, "close"))
+            *field = value;
+        return ERR_NONE;
+    }
+    if (field->data != NULL)
+        return ERR_DUPLICATE_HEADER;
+    *field = value;
+    return ERR_NONE;
+}
+
+/* Work out how the body is framed and whether the connection stays open. */
+static enum error http_interpret_headers(struct http *http) {
+    bool is_http_1_0 = http->minor_version == 0;
+    bool has_length = http->content_length.data != NULL;
+
+    http->is_chunked = http->transfer_encoding.data != NULL;
+    http->expects_continue =
+        !is_http_1_0 && comma_list_contains(http->expect, "100-continue");
+    http->is_keep_alive =
+        !is_http_1_0 || comma_list_contains(http->connection, "keep-alive");
+    if (comma_list_contains(http->connection, "close"))
+        http->is_keep_alive = false;
+
+    if (has_length &&
+        !slice_to_number(http->content_length, 10, &http->body_length))
+        return ERR_BAD_CONTENT_LENGTH;
+    if (http->is_chunked && (has_length || is_http_1_0))
+        return ERR_AMBIGUOUS_LENGTH;
+    if (http->is_chunked &&
+        !slice_equals_nocase(http->transfer_encoding, "chunked"))
+        return ERR_TRANSFER_ENCODING;
+    if (http->host.data == NULL && !is_http_1_0)
+        return ERR_BAD_HOST;
+    if (http->host.len > 0 && !slice_is_word(http->host, HTTP_HOST_CHARS))
+        return ERR_BAD_HOST;
+    return ERR_NONE;
+}
+
+/* Parse a sequence of header lines, up to and including the empty line. */
+static enum error http_parse_headers(struct slice text, struct http *http) {
+    struct slice line;
+
+    while (slice_split(&text, '\n', &line)) {
+        if (!line_strip_cr(&line))
+            return ERR_BAD_LINE_ENDING;
+        if (line.len == 0)
+            break;
+        enum error error = http_parse_header(line, http);
+        if (error != ERR_NONE)
+            return error;
+    }
+    return http_interpret_headers(http);
+}
+
+/* Parse the text that http_find_headers_end() has delimited. `http` must be
+ * zeroed. After an error we do not know where the next request begins, so the
+ * caller must close the connection. */
+static enum error http_parse(struct slice text, struct http *http) {
+    struct slice line;
+
+    if (!slice_split(&text, '\n', &line) || !line_strip_cr(&line))
+        return ERR_BAD_LINE_ENDING;
+    enum error error = http_parse_request_line(line, http);
+    if (error != ERR_NONE)
+        return error;
+    return http_parse_headers(text, http);
+}
+
+/* ---- Chunked bodies. HTTP's chunks are unrelated to those of large values. */
+
+/* Check and consume the trailer headers that follow the last HTTP chunk. */
+static enum parse_result http_skip_trailers(struct slice *input) {
+    struct http ignored = {0};
+    size_t scanned = 0;
+    size_t len;
+
+    if (http_find_headers_end(*input, &scanned, &len) != ERR_NONE)
+        return PARSE_INVALID;
+    if (len == 0)
+        return PARSE_INCOMPLETE;
+    if (http_parse_headers((struct slice){input->data, len}, &ignored) !=
+        ERR_NONE)
+        return PARSE_INVALID;
+    *input = slice_skip(*input, len);
+    return PARSE_COMPLETE;
+}
+
+/* Consume the framing that precedes the data of an HTTP chunk: the CR LF after
+ * the previous chunk, if there was one, and a line with the size. A size of 0
+ * ends the body. Unless the result is PARSE_COMPLETE, disregard both
+ * outputs. */
+static enum parse_result
+http_chunk_parse_header(struct slice *input, bool is_first, uint64_t *size) {
+    bool is_too_long = input->len > REQUEST_LINE_MAX;
+    struct slice line, digits;
+
+    if (!is_first) {
+        if (input->len < strlen("\r\n"))
+            return PARSE_INCOMPLETE;
+        if (!slice_starts_with(*input, "\r\n"))
+            return PARSE_INVALID;
+        *input = slice_skip(*input, strlen("\r\n"));
+    }
+    if (!slice_split(input, '\n', &line))
+        return is_too_long ? PARSE_INVALID : PARSE_INCOMPLETE;
+    if (!line_strip_cr(&line) || line_has_control_character(line))
+        return PARSE_INVALID;
+
+    /* A semicolon introduces extensions, which we ignore. */
+    if (!slice_next(&line, ';', &digits) || !slice_to_number(digits, 16, size))
+        return PARSE_INVALID;
+    return *size > 0 ? PARSE_COMPLETE : http_skip_trailers(input);
+}
+
+/* ---- Keys in URLs. */
+
+enum url_part { URL_PATH, URL_QUERY };
+
+/* Append the decoded text to `out`. Return false if an escape is malformed. */
+static bool percent_decode(struct buf *out, struct slice text,
+                           enum url_part part) {
+    for (size_t i = 0; i < text.len; i++) {
+        uint64_t byte = text.data[i];
+
+        if (byte == '+' && part == URL_QUERY) {
+            byte = ' ';
+        } else if (byte == '%') {
+            struct slice digits = {text.data + i + 1, 2};
+
+            if (i + digits.len >= text.len ||
+                !slice_to_number(digits, 16, &byte))
+                return false;
+            i += digits.len;
+        }
+        *buf_extend(out, 1) = (uint8_t)byte;
     }
     return true;
 }
 
-/* Appends a key as it stands in a path: letters, digits, -._~ and / as they
-   are, but no _ in front. */
-static void key_encode(struct buf *b, struct slice key) {
-    for (size_t i = 0; i < key.n; i++)
-        if (slice_only((struct slice){key.p + i, 1}, i > 0 ? "/-.~_" : "/-.~"))
-            buf_add(b, key.p + i, 1);
+/* Append a key in a form that can be used in a URL. A leading underscore is
+ * escaped, because paths that begin with "/_" are reserved. */
+static void percent_encode(struct buf *out, struct slice key) {
+    for (size_t i = 0; i < key.len; i++) {
+        struct slice byte = {key.data + i, 1};
+
+        if (slice_is_word(byte, i == 0 ? "/-.~" : "/-.~_"))
+            buf_add_slice(out, byte);
         else
-            buf_print(b, "%%%02X", key.p[i]);
+            buf_printf(out, "%%%02X", key.data[i]);
+    }
 }
 
-/* Whether a field, if it is there, is "*" or a list of entity tags: "..." or
-   W/"..." (RFC 9110, 8.8.3). */
-static bool etags_fine(struct slice list) {
-    struct slice tag;
-    bool fine = list.p == NULL || list.n > 0;
+/* Parse the query of a listing. Return false if it is invalid. */
+static bool listing_parse_query(struct listing *listing, struct slice query) {
+    struct slice value;
 
-    while (fine && list_next(&list, &tag))
-        fine = tag.n == 0 || slice_is(tag, "*") ||
-               ((slice_begins(tag, "\"") || slice_begins(tag, "W/\"")) &&
-                tag.n >= 2 && tag.p[tag.n - 1] == '"');
-    return fine;
+    listing->limit = LIST_LIMIT_DEFAULT;
+    listing->cursor = 0;
+    while (slice_next(&query, '&', &value)) {
+        struct slice name = empty_slice;
+        bool is_valid;
+
+        slice_next(&value, '=', &name);
+        if (slice_equals(name, "prefix"))
+            is_valid = listing->prefix.len == 0 &&
+                       percent_decode(&listing->prefix, value, URL_QUERY);
+        else if (slice_equals(name, "limit"))
+            is_valid = slice_to_number(value, 10, &listing->limit);
+        else if (slice_equals(name, "cursor"))
+            is_valid = slice_to_number(value, 16, &listing->cursor);
+        else
+            is_valid = slice_equals(name, "list");
+        if (!is_valid)
+            return false;
+    }
+    return listing->limit >= 1 && listing->limit <= LIST_LIMIT_MAX &&
+           listing->prefix.len <= KEY_MAX;
 }
 
-/* Whether the etag of a version is in a list that is fine. In If-None-Match W/
-   makes no difference; in If-Match such a tag is equal to none (RFC 9110,
-   13.1). Version 0 stands for none, and is in no list, not even in "*". */
-static bool etag_listed(struct slice list, uint64_t version, bool weakly) {
-    struct slice tag;
-    uint64_t one;
+/* ---- Preconditions and ranges. */
 
-    while (version != 0 && list_next(&list, &tag)) {
-        if (weakly && slice_begins(tag, "W/"))
-            tag = slice_skip(tag, 2);
-        if (slice_is(tag, "*") ||
-            (tag.n == 18 &&
-             slice_number((struct slice){tag.p + 1, 16}, 16, &one) &&
-             one == version))
+/* Return true if an If-Match or If-None-Match header is absent or well-formed
+ * (RFC 9110, section 8.8.3). */
+static bool etag_list_is_valid(struct slice list) {
+    struct slice tag;
+
+    if (list.data != NULL && list.len == 0)
+        return false;
+    while (comma_list_next(&list, &tag)) {
+        if (tag.len == 0 || slice_equals(tag, "*"))
+            continue;
+        bool has_opening_quote =
+            slice_starts_with(tag, "\"") || slice_starts_with(tag, "W/\"");
+        bool has_closing_quote = tag.len >= 2 && tag.data[tag.len - 1] == '"';
+        if (!has_opening_quote || !has_closing_quote)
+            return false;
+    }
+    return true;
+}
+
+/* If-Match compares strongly, so a tag with the prefix W/ never matches.
+ * If-None-Match compares weakly, and ignores that prefix. */
+enum etag_comparison { ETAG_STRONG, ETAG_WEAK };
+
+/* Return true if a valid list of ETags matches an existing version. */
+static bool etag_list_matches(struct slice list, uint64_t version,
+                              enum etag_comparison comparison) {
+    struct slice tag;
+
+    while (comma_list_next(&list, &tag)) {
+        if (comparison == ETAG_WEAK && slice_starts_with(tag, "W/"))
+            tag = slice_skip(tag, strlen("W/"));
+        if (slice_equals(tag, "*"))
+            return true;
+        if (tag.len != ETAG_DIGITS + strlen("\"\""))
+            continue;
+
+        struct slice digits = {tag.data + 1, ETAG_DIGITS};
+        uint64_t listed;
+        if (slice_to_number(digits, 16, &listed) && listed == version)
             return true;
     }
     return false;
 }
 
-/* Takes one range of bytes (RFC 9110, 14.1), a-b, a- or -n, of a value of a
-   size. 206: it is from *first to before *end; 416: it is behind the end; 200:
-   it is something else, like several ranges, and counts as not there. */
-static unsigned range_parse(struct slice s, uint64_t size, uint64_t *first,
-                            uint64_t *end) {
-    struct slice unit, from;
-    uint64_t a = 0, b = UINT64_MAX;
+struct byte_range {
+    uint64_t start, end; /* The end is exclusive. */
+};
 
-    if (!slice_cut(&s, '=', &unit) || !slice_is_nocase(unit, "bytes") ||
-        !slice_cut(&s, '-', &from) ||
-        (from.n > 0 && !slice_number(from, 10, &a)) ||
-        ((from.n == 0 || s.n > 0) && !slice_number(s, 10, &b)) || b < a ||
-        (from.n == 0 && b > 0 && size == 0)) /* the last bytes of nothing */
-        return 200;
-    *first = from.n > 0 ? a : size - min(b, size);
-    *end = from.n > 0 && b < size ? b + 1 : size;
-    return *first >= size ? 416 : 206;
-}
+/* Apply a Range header to a value of `size` bytes (RFC 9110, section 14.1).
+ * Return false, leaving `range` unchanged, if the header should be ignored, for
+ * example because it names several ranges. The range is unsatisfiable if it
+ * starts at or beyond `size`. */
+static bool http_parse_range(struct slice header, uint64_t size,
+                             struct byte_range *range) {
+    struct slice unit, first_text, last_text = header;
+    uint64_t first, last = UINT64_MAX;
 
-/* Reads the query of a listing. false: there is something else in it. */
-static bool listing_parse(struct http *h, struct buf *prefix) {
-    struct slice query = h->query, value, name;
-    bool fine = true;
+    if (!slice_split(&last_text, '=', &unit) ||
+        !slice_equals_nocase(unit, "bytes"))
+        return false;
+    if (!slice_split(&last_text, '-', &first_text))
+        return false;
 
-    h->limit = 1000;
-    buf_room(prefix, 1); /* an empty one is compared as well */
-    while (fine && slice_next(&query, '&', &value)) {
-        name = value; /* it may be empty */
-        slice_next(&value, '=', &name);
-        if (slice_is(name, "prefix"))
-            fine = prefix->n == 0 && percent_decode(value, true, prefix);
-        else if (slice_is(name, "limit"))
-            fine = slice_number(value, 10, &h->limit);
-        else if (slice_is(name, "cursor"))
-            fine = slice_number(value, 16, &h->cursor);
-        else
-            fine = slice_is(name, "list");
+    /* "bytes=-N" selects the last N bytes. */
+    if (first_text.len == 0) {
+        uint64_t count;
+
+        if (!slice_to_number(last_text, 10, &count) || (count > 0 && size == 0))
+            return false;
+        *range = (struct byte_range){size - min(count, size), size};
+        return true;
     }
-    return fine && h->limit - 1 < LIST_MAX && prefix->n <= KEY_MAX;
+
+    /* Otherwise it is "bytes=FIRST-LAST" or "bytes=FIRST-". */
+    if (!slice_to_number(first_text, 10, &first))
+        return false;
+    if (last_text.len > 0 && !slice_to_number(last_text, 10, &last))
+        return false;
+    if (last < first)
+        return false;
+    *range = (struct byte_range){first, last < size ? last + 1 : size};
+    return true;
 }
 
 /* --------------------------------------------------------------- Connections
  *
- * Clients, etcd and other nodes have the same buffers. What is to be sent is
- * appended to one, and goes out at the end of the turn, all together. Handlers
- * mark a connection as dead; the end of the turn frees it, so that nothing is
- * freed that may still be looked at.
+ * All sockets are non-blocking, and each has an input and an output buffer.
+ * Handlers only append to the output buffer. The event loop flushes it at the
+ * end of the iteration, so that many messages share one send().
  *
- * A client that does not read its answers is not read either once UNSENT_MAX
- * bytes wait for it, and loses its connection when nothing moves for STALL_MS:
- * conn_events() and conn_expire(), in the last chapter, see to that.
+ * Likewise, conn_close() only marks a connection as dead. The event loop frees
+ * it at the end of the iteration, when no handler can still be using it.
  */
 
-/* Has the end of this turn look at a connection. */
-static void conn_touch(struct conn *c) {
-    if (c->active)
+#define BULK_RECEIVE_SIZE CHUNK_SIZE
+#define LINK_RCVBUF_SIZE  (64 * KIB)
+
+/* This is defined in "Heartbeats and leases". */
+static void peer_handle_closed_port(unsigned slot);
+
+static bool conn_is_link(const struct conn *conn) {
+    return conn->kind == CONN_LINK_OUTBOUND || conn->kind == CONN_LINK_INBOUND;
+}
+
+static size_t conn_unsent_bytes(const struct conn *conn) {
+    return buf_pending(&conn->out);
+}
+
+/* Make the event loop visit a connection at the end of this iteration. */
+static void conn_schedule(struct conn *conn) {
+    struct loop *loop = &node->loop;
+
+    if (conn->is_scheduled)
         return;
-    c->active = true;
-    node->active =
-        array_room(node->active, node->active_count, sizeof *node->active);
-    node->active[node->active_count++] = c;
+    conn->is_scheduled = true;
+    loop->scheduled = array_grow(loop->scheduled, loop->scheduled_count,
+                                 sizeof *loop->scheduled);
+    loop->scheduled[loop->scheduled_count++] = conn;
 }
 
-static void conn_close(struct conn *c) {
-    c->dead = true;
-    c->up = false;
-    conn_touch(c);
+static void conn_close(struct conn *conn) {
+    conn->is_dead = true;
+    conn->is_established = false;
+    conn_schedule(conn);
 }
 
-/* Has a connection stand at an index, with what it waits for. */
-static void conn_put(struct conn *c, struct pollfd waits, unsigned index) {
-    node->conns[index] = c;
-    node->polls[index] = waits;
-    c->index = index;
+/* Close a connection that has failed with an errno, and tell the failure
+ * detector if the reason was a peer's closed port. */
+static void conn_fail(struct conn *conn, int error) {
+    if (error == ECONNREFUSED && conn->kind == CONN_LINK_OUTBOUND)
+        peer_handle_closed_port(conn->remote.slot);
+    conn_close(conn);
 }
 
-/* A socket or pipe that never blocks and that no other program inherits; small
-   messages leave at once. */
-static void socket_prepare(int fd) {
+/* Return true if a socket call that failed should simply be tried again. */
+static bool is_transient_error(int error) {
+    return error == EAGAIN || error == EINTR || error == ENOTCONN;
+}
+
+/* Make a socket or pipe non-blocking and close-on-exec, and turn off Nagle's
+ * algorithm if it has one. */
+static void socket_configure(int fd) {
+    int enabled = 1;
+
     fcntl(fd, F_SETFL, O_NONBLOCK);
     fcntl(fd, F_SETFD, FD_CLOEXEC);
-    setsockopt(fd, IPPROTO_TCP, TCP_NODELAY, &(int){1}, sizeof(int));
+    setsockopt(fd, IPPROTO_TCP, TCP_NODELAY, &enabled, sizeof enabled);
 }
 
-static struct conn *conn_add(int fd, enum conn_kind kind) {
-    struct conn *c = memory_zeroed(1, sizeof *c);
-    unsigned n = node->conn_count++;
-
-    node->conns = array_room(node->conns, n, sizeof *node->conns);
-    node->polls = array_room(node->polls, n, sizeof *node->polls);
-    conn_put(c, (struct pollfd){fd, POLLIN, 0}, n);
-    socket_prepare(fd);
-    c->kind = kind;
-    c->fd = fd;
-    c->moved = c->heard = node->now;
-    c->place = NODES_MAX;
-    if (kind >= LINK) /* what is urgent would wait behind copies of logs */
-        setsockopt(fd, SOL_SOCKET, SO_RCVBUF, &(int){READ_SIZE}, sizeof(int));
-    return c;
+/* Put a connection and its poll entry at an index of the event loop's
+ * arrays. */
+static void conn_place(struct conn *conn, struct pollfd entry, unsigned index) {
+    node->loop.conns[index] = conn;
+    node->loop.polls[index] = entry;
+    conn->poll_index = index;
 }
 
-static size_t conn_unsent(const struct conn *c) {
-    return c->out.n - c->out.at;
-}
+/* Add a file descriptor to the event loop, which takes ownership of it. */
+static struct conn *conn_create(int fd, enum conn_kind kind) {
+    struct loop *loop = &node->loop;
+    struct conn *conn = xcalloc(1, sizeof *conn);
+    unsigned index = loop->conn_count++;
 
-/* Whether a call has failed for good, and not just for now. A node whose port
-   refuses has ended, if it has no other address, and no connection to here. */
-static bool conn_failed(const struct conn *c) {
-    if (errno == ECONNREFUSED && c->kind == LINK) {
-        struct peer *p = &node->peers[c->place];
+    conn->kind = kind;
+    conn->fd = fd;
+    conn->last_io_at = node->now;
+    conn->last_received_at = node->now;
+    conn->remote.slot = NO_SLOT;
+    loop->conns = array_grow(loop->conns, index, sizeof *loop->conns);
+    loop->polls = array_grow(loop->polls, index, sizeof *loop->polls);
+    conn_place(conn, (struct pollfd){.fd = fd, .events = POLLIN}, index);
+    socket_configure(fd);
 
-        p->gone = p->endpoint.tried == 0;
-        for (unsigned i = 0; i < node->conn_count; i++)
-            p->gone &= node->conns[i]->place != c->place || !node->conns[i]->up;
-        p->endpoint.n = 0;
+    /* With a large kernel buffer, a request on a link could be queued behind
+     * megabytes of catch-up traffic. */
+    if (conn_is_link(conn)) {
+        int size = LINK_RCVBUF_SIZE;
+
+        setsockopt(fd, SOL_SOCKET, SO_RCVBUF, &size, sizeof size);
     }
-    return errno != EAGAIN && errno != EINTR && errno != ENOTCONN;
+    return conn;
 }
 
-/* Reads what has come. false: it was closed, or broke. Thousands of
-   connections may be idle, so one gets a large buffer only while more is to
-   come. */
-static bool conn_receive(struct conn *c) {
-    bool more = c->in.n > c->in.at;
-    size_t room = more ? BLOCK : READ_SIZE;
-    uint8_t *to = more ? buf_room(&c->in, room) : node->inbox;
-    ssize_t n = recv(c->fd, to, room, 0);
+/* Append the available input, if any, to conn->in. Return 0, or EOF if the
+ * other side has finished sending, or an errno. */
+static int conn_receive(struct conn *conn) {
+    /* Most requests are small, so the first read goes into a shared buffer. A
+     * connection gets a large buffer only while a message is incomplete. */
+    bool is_continuation = buf_pending(&conn->in) > 0;
+    size_t size = is_continuation ? BULK_RECEIVE_SIZE : READ_SIZE;
+    uint8_t *space =
+        is_continuation ? buf_reserve(&conn->in, size) : node->receive_buffer;
+    ssize_t received = recv(conn->fd, space, size, 0);
 
-    if (n <= 0)
-        return n < 0 && !conn_failed(c);
-    c->moved = c->heard = now_ms(); /* node->now may be old: node_turn() */
-    if (more) {
-        c->in.n += (size_t)n;
-    } else {
-        c->began = c->moved;
-        buf_drop(&c->in);
-        buf_add(&c->in, to, (size_t)n);
+    if (received == 0)
+        return EOF;
+    if (received < 0)
+        return is_transient_error(errno) ? 0 : errno;
+
+    /* node->now still holds the time from before poll(). */
+    conn->last_received_at = now_ms();
+    conn->last_io_at = conn->last_received_at;
+    if (is_continuation) {
+        conn->in.len += (size_t)received;
+        return 0;
     }
-    return true;
+    conn->client.header_wait_since = conn->last_received_at;
+    buf_shrink(&conn->in);
+    buf_add(&conn->in, space, (size_t)received);
+    return 0;
 }
 
-/* Sends what can be sent now. */
-static void conn_flush(struct conn *c) {
-    ssize_t n = send(c->fd, c->out.p + c->out.at, conn_unsent(c), MSG_NOSIGNAL);
+/* Send as much of conn->out as the socket accepts. */
+static void conn_flush(struct conn *conn) {
+    struct slice unsent = buf_slice(&conn->out);
+    ssize_t sent = send(conn->fd, unsent.data, unsent.len, MSG_NOSIGNAL);
 
-    if (n < 0 && conn_failed(c))
-        conn_close(c);
-    if (n <= 0)
+    if (sent < 0 && !is_transient_error(errno))
+        conn_fail(conn, errno);
+    if (sent <= 0)
         return;
-    c->up = true;
-    c->moved = c->began = node->now;
-    c->out.at += (size_t)n;
-    buf_drop(&c->out);
+    conn->is_established = true;
+    conn->last_io_at = node->now;
+    conn->client.header_wait_since = node->now;
+    conn->out.consumed += (size_t)sent;
+    buf_shrink(&conn->out);
 }
 
-/* Begins to connect to an address; whether it worked is told by what comes.
-   NULL: not now. If its name has to be looked up, that is begun, and the
-   address is there in one of the next turns. place: of the node in the view. */
-static struct conn *endpoint_connect(struct endpoint *at, enum conn_kind kind,
-                                     unsigned place) {
-    if (at->n == 0 && !at->looking) {
-        endpoint_find(at, AI_NUMERICHOST);
-        at->looking =
-            at->n == 0 &&
-            job_add(&(struct job){.fd = -1, .endpoint = at, .found = *at});
-    }
-    int fd = at->n > 0 ? socket(at->address.ss_family, SOCK_STREAM, 0) : -1;
+/* Resolve a numeric host at once, or hand a hostname to a worker. */
+static void endpoint_start_resolve(struct endpoint *endpoint) {
+    endpoint_resolve(endpoint, AI_NUMERICHOST);
+    if (endpoint->address_len > 0)
+        return;
+    struct job job = {
+        .kind = JOB_RESOLVE, .endpoint = *endpoint, .destination = endpoint};
+    endpoint->is_resolving = job_submit(&job);
+}
+
+/* Start connecting to etcd, or to the peer in `slot`. The caller can queue
+ * output right away. Return NULL if the address is not known yet or no socket
+ * is available. */
+static struct conn *endpoint_connect(struct endpoint *endpoint,
+                                     enum conn_kind kind, unsigned slot) {
+    struct sockaddr *address = (struct sockaddr *)&endpoint->address;
+
+    if (endpoint->address_len == 0 && !endpoint->is_resolving)
+        endpoint_start_resolve(endpoint);
+    if (endpoint->address_len == 0)
+        return NULL;
+    int fd = socket(endpoint->address.ss_family, SOCK_STREAM, 0);
     if (fd < 0)
         return NULL;
-    struct conn *c = conn_add(fd, kind);
-    c->place = place;
-    if (connect(fd, (struct sockaddr *)&at->address, at->n) != 0 &&
-        errno != EINPROGRESS && conn_failed(c))
-        conn_close(c);
-    return c;
+
+    struct conn *conn = conn_create(fd, kind);
+    conn->remote.slot = slot;
+    int result = connect(fd, address, endpoint->address_len);
+    if (result != 0 && errno != EINPROGRESS && !is_transient_error(errno))
+        conn_fail(conn, errno);
+    return conn;
 }
 
-/* Has as many descriptors as may be. A log needs two, see log_job(); clients
-   get the rest. */
-static void descriptors_prepare(void) {
-    rlim_t need = 2 * (rlim_t)node->cluster.partitions + 64;
+#define FILE_LIMIT_MAX 1000000
+#define SPARE_FDS      64 /* For pipes, small files and SPARE_LINKS. */
+#define SPARE_LINKS    32 /* Peers may exceed the limit by this much. */
+#define CONNS_MIN      64
+
+/* Raise the limit on file descriptors, and work out how many connections it
+ * allows. Exit if that is too few. */
+static void conns_set_limit(void) {
+    /* Every log needs one file descriptor, and a second one during a sync. */
+    rlim_t reserved = 2 * (rlim_t)node->cluster.partition_count + SPARE_FDS;
     struct rlimit limit;
 
     getrlimit(RLIMIT_NOFILE, &limit);
-    limit.rlim_cur = limit.rlim_max < 1000000 ? limit.rlim_max : 1000000;
+    limit.rlim_cur = min(limit.rlim_max, FILE_LIMIT_MAX);
     setrlimit(RLIMIT_NOFILE, &limit);
-    if (limit.rlim_cur < need + 64)
-        give_up(1, "ulimit -n %u is too low for %u -partitions",
-                (unsigned)limit.rlim_cur, node->cluster.partitions);
-    node->conns_max = (unsigned)(limit.rlim_cur - need);
+    if (limit.rlim_cur < reserved + CONNS_MIN)
+        exit_with(EXIT_FAILURE, "ulimit -n %u is too low for %u -partitions",
+                  (unsigned)limit.rlim_cur, node->cluster.partition_count);
+    node->loop.conn_limit = (unsigned)(limit.rlim_cur - reserved);
 }
 
-/* ---- Frames, which nodes send each other: a head and a body.
+/* ---- Messages between nodes.
  *
- * What is about a log has its epoch, and counts for nothing in another
- * one. A body is a record, a view, a request, its answer, or figures. */
+ * A message is a 40-byte header, followed by a body that may be empty:
+ *
+ *   Offset  Size  Contents
+ *        0     4  length of the body
+ *        4     1  enum message_type
+ *        6     2  partition id
+ *        8     8  epoch
+ *       16    24  three arguments, which struct message names for each type
+ */
 
-enum frame_type {
-    /* The first one. a: the sender's process; b: the one that it wants; c:
-       node_token(); partition: enum link_kind */
-    HELLO,
-    BEAT,  /* a heartbeat. a: the sender's clock; b: the number of its view */
-    ALIVE, /* its answer. a: as it came; b: the number of the answering node's
-              own view; c: ALIVE_LEASE... */
-    VIEW,  /* a newer view. a: its revision in etcd */
+#define MESSAGE_HEADER_SIZE 40
+#define MESSAGE_ARGS        3
+#define VIEW_TEXT_MAX       MIB
+#define MESSAGE_BODY_MAX    (RECORD_MAX + HEADERS_MAX + VIEW_TEXT_MAX)
 
-    /* About a partition: see Replication. a: the version, if it says one */
-    ASK,
-    LATER,
-    FROM, /* a: 0 if all follows; b: up to where that was compacted */
-    RECORD,
-    HAVE, /* b: up to this version on the disk */
-    SETTLED,
+/* The order is part of the wire format. */
+enum message_type {
+    /* See "Heartbeats and leases". */
+    MESSAGE_HELLO,
+    MESSAGE_HEARTBEAT,
+    MESSAGE_HEARTBEAT_REPLY, /* The body is the sender's report, as text. */
+    MESSAGE_VIEW,            /* The body is a view, as text. */
 
-    /* A request that is passed on: see Requests. a: the sender's number for it
-       */
-    PASS_READ,  /* b, c: the hash */
-    PASS_WRITE, /* likewise; the body is as client_asks() makes it */
-    PASS_LIST,  /* b: from which hash on; c: how many keys */
-    DONE        /* b: a version; c: the status */
+    /* See "Replication". */
+    MESSAGE_FETCH,
+    MESSAGE_RETRY,
+    MESSAGE_TRUNCATE,
+    MESSAGE_APPEND, /* The body is one record. */
+    MESSAGE_ACK,
+    MESSAGE_COMMIT,
+
+    /* See "Request processing". */
+    MESSAGE_READ,
+    MESSAGE_WRITE, /* The body is a struct write_payload. */
+    MESSAGE_LIST,  /* The body is the prefix. */
+    MESSAGE_RESULT /* The body is a record, a list of keys or an error. */
 };
-enum { ALIVE_LEASE = 1, ALIVE_FULL = 2, ALIVE_YIELDS = 4 };
 
-#define FRAME_HEAD 40
-#define FRAME_MAX  (RECORD_MAX + HEAD_MAX + ((size_t)1 << 20)) /* or a view */
+/* The flags in a heartbeat reply. */
+enum {
+    REPLY_GRANTS_LEASE = 1 << 0,
+    REPLY_DISK_FULL = 1 << 1,
+    REPLY_DECLINES_LEADERSHIP = 1 << 2
+};
 
-struct frame {
-    enum frame_type type;
-    unsigned partition;
-    uint64_t epoch; /* of the partition, if it is about one */
-    uint64_t a, b, c;
+/* To build a message, initialize its type and then assign the arguments. That
+ * way, the unused arguments are certain to be zero. */
+struct message {
+    enum message_type type;
+    union {
+        unsigned partition_id;
+        unsigned link_kind; /* HELLO uses the same bytes for this. */
+    };
+    uint64_t epoch;
+    union {
+        uint64_t args[MESSAGE_ARGS]; /* Only for encoding and decoding. */
+        struct {
+            uint64_t from_incarnation, to_incarnation, token;
+        } hello;
+        struct {
+            uint64_t sent_at, view_number;
+        } heartbeat;
+        struct {
+            uint64_t heartbeat_sent_at, view_number, flags;
+        } reply;
+        struct {
+            uint64_t etcd_revision;
+        } view;
+        struct {
+            uint64_t last_version;
+        } fetch;
+        struct {
+            uint64_t version, compaction_horizon;
+        } truncate;
+        struct {
+            uint64_t match_version, synced_version;
+        } ack;
+        struct {
+            uint64_t version;
+        } commit;
+        struct {
+            uint64_t request_id;
+            struct hash hash;
+        } key_request; /* READ and WRITE. */
+        struct {
+            uint64_t request_id, cursor, lines;
+        } list;
+        struct {
+            uint64_t request_id, version, status; /* See struct result. */
+        } result;
+    };
     struct slice body;
 };
 
-static const struct slice nothing; /* a body without any bytes */
+/* Queue a message. It is sent at the end of this iteration. */
+static void message_send(struct conn *link, const struct message *message) {
+    uint8_t *header = buf_extend(&link->out, MESSAGE_HEADER_SIZE);
 
-static void frame_send(struct conn *to, enum frame_type type,
-                       unsigned partition, uint64_t epoch, uint64_t a,
-                       uint64_t b, uint64_t c, struct slice body) {
-    uint8_t *p = buf_grow(&to->out, FRAME_HEAD);
-
-    put32(p, (uint32_t)body.n);
-    put32(p + 4, (uint32_t)type | partition << 16);
-    put64(p + 8, epoch);
-    put64(p + 16, a);
-    put64(p + 24, b);
-    put64(p + 32, c);
-    buf_add(&to->out, body.p, body.n);
-    conn_touch(to);
+    put32(header, (uint32_t)message->body.len);
+    put16(header + 4, (uint16_t)message->type);
+    put16(header + 6, (uint16_t)message->partition_id);
+    put64(header + 8, message->epoch);
+    for (int i = 0; i < MESSAGE_ARGS; i++)
+        put64(header + 16 + 8 * i, message->args[i]);
+    buf_add_slice(&link->out, message->body);
+    conn_schedule(link);
 }
 
-/* Takes a frame that has come whole. 1: here it is; 0: more is needed; -1: this
-   is none. */
-static int frame_next(struct conn *c, struct frame *f) {
-    struct slice s = buf_slice(&c->in);
-
-    if (s.n < FRAME_HEAD)
-        return 0;
-    *f = (struct frame){.type = s.p[4],
-                        .partition = get32(s.p + 4) >> 16,
-                        .epoch = get64(s.p + 8),
-                        .a = get64(s.p + 16),
-                        .b = get64(s.p + 24),
-                        .c = get64(s.p + 32),
-                        .body = {s.p + FRAME_HEAD, get32(s.p)}};
-    if (f->body.n > FRAME_MAX || f->type > DONE ||
-        (c->kind == PEER && c->id == 0 && f->body.n > 0))
-        return -1;
-    if (f->body.n > s.n - FRAME_HEAD)
-        return 0;
-    c->in.at += FRAME_HEAD + f->body.n;
-    return 1;
+static bool link_awaits_hello(const struct conn *conn) {
+    return conn->kind == CONN_LINK_INBOUND && conn->remote.incarnation == 0;
 }
 
-/* ------------------------------------------------------------------ The view
+/* Consume the next message from a link's input, if all of it has arrived. The
+ * message's body points into the input buffer. */
+static enum parse_result message_receive(struct conn *link,
+                                         struct message *message) {
+    struct slice input = buf_slice(&link->in);
+
+    if (input.len < MESSAGE_HEADER_SIZE)
+        return PARSE_INCOMPLETE;
+    size_t body_len = get32(input.data);
+    message->type = input.data[4];
+    message->partition_id = get16(input.data + 6);
+    message->epoch = get64(input.data + 8);
+    for (int i = 0; i < MESSAGE_ARGS; i++)
+        message->args[i] = get64(input.data + 16 + 8 * i);
+    message->body = (struct slice){input.data + MESSAGE_HEADER_SIZE, body_len};
+
+    if (message->type > MESSAGE_RESULT || body_len > MESSAGE_BODY_MAX)
+        return PARSE_INVALID;
+
+    /* Do not buffer a body for a sender that has not identified itself. */
+    if (link_awaits_hello(link) && body_len > 0)
+        return PARSE_INVALID;
+    if (input.len < MESSAGE_HEADER_SIZE + body_len)
+        return PARSE_INCOMPLETE;
+    link->in.consumed += MESSAGE_HEADER_SIZE + body_len;
+    return PARSE_COMPLETE;
+}
+
+/* -------------------------------------------------------------- Cluster view
  *
- * Who is in the cluster, and who has what: one text, which stands in etcd, is
- * sent from node to node, and is kept in the data directory:
+ * The view lists the members of the cluster and the replicas of every
+ * partition. A view never changes; it is replaced by one with a higher number.
+ * The same text is stored in etcd, sent between nodes and saved in the file
+ * "view":
  *
- *   estoraje 2 CLUSTER SECRET SECRET REPLICAS PARTITIONS NUMBER
- *   node PLACE ID PROCESS NAME HOST PORT PEERPORT ZONE STATUS   for each node
- *   EPOCH PLACE PLACE PLACE                                for each partition
+ *   estoraje 2 CLUSTER_ID SECRET SECRET REPLICAS PARTITIONS NUMBER
+ *   node SLOT DIRECTORY_ID INCARNATION NAME HOST PORT PEER_PORT ZONE STATUS
+ *   ...                      one such line for each member
+ *   EPOCH SLOT SLOT SLOT
+ *   ...                      one such line for each partition, leader first
  *
- * The replicas of a partition are named by their nodes' places, the leader
- * first. A view is never changed: one with a higher number takes its place.
+ * The view says where the partitions are. The ring says where they ought to be,
+ * given the members. "Reconfiguration" moves the former toward the latter.
  */
 
-static const char *const status_names[] = {"Joining", "Ready", "Leaving",
-                                           "Forced"};
+static const char *const member_status_names[] = {[MEMBER_JOINING] = "Joining",
+                                                  [MEMBER_READY] = "Ready",
+                                                  [MEMBER_LEAVING] = "Leaving",
+                                                  [MEMBER_FORCED] = "Forced"};
 
-/* Begins a text: that of a view, or of the file `node`. */
-static void cluster_text(const struct cluster *c, struct buf *b) {
-    b->n = 0;
-    buf_print(b, "estoraje 2 %" PRIx64 " %" PRIx64 " %" PRIx64 " %u %u ", c->id,
-              c->secret[0], c->secret[1], c->replicas, c->partitions);
+/* ---- Looking things up. */
+
+static bool member_exists(const struct member *member) {
+    return member->directory_id != 0;
 }
 
-/* Reads that, and answers how long it is. 0: it is something else. */
-static int cluster_parse(const char *text, struct cluster *c) {
-    int n = 0;
-
-    sscanf(text, "estoraje 2 %" SCNx64 " %" SCNx64 " %" SCNx64 " %u %u %n",
-           &c->id, &c->secret[0], &c->secret[1], &c->replicas, &c->partitions,
-           &n);
-    return n;
+static bool member_is_leaving(const struct member *member) {
+    return member->status == MEMBER_LEAVING || member->status == MEMBER_FORCED;
 }
 
-static void view_text(const struct view *v, struct buf *b) {
-    cluster_text(&v->cluster, b);
-    buf_print(b, "%" PRIu64 "\n", v->number);
-    for (unsigned i = 0; i < NODES_MAX; i++) {
-        const struct member *m = &v->members[i];
-
-        if (m->id != 0)
-            buf_print(b, "node %u %" PRIx64 " %" PRIx64 " %s %s %u %u %s %s\n",
-                      i, m->id, m->process, m->name, m->host, m->port,
-                      m->peer_port, m->zone, status_names[m->status]);
-    }
-    for (unsigned i = 0; i < v->cluster.partitions; i++) {
-        buf_print(b, "%" PRIu64, v->shares[i].epoch);
-        for (unsigned k = 0; k < v->shares[i].count; k++)
-            buf_print(b, " %u", v->shares[i].holders[k]);
-        buf_text(b, "\n");
-    }
+static const char *member_name(unsigned slot) {
+    return node->view->members[slot].name;
 }
 
-/* Reads the line of a node. */
-static bool member_parse(const char *line, struct view *v) {
-    struct member m;
-    char status[16];
-    unsigned place;
-
-    memset(&m, 0, sizeof m); /* members are compared as bytes */
-    if (sscanf(line,
-               "node %u %" SCNx64 " %" SCNx64 " %64s %255s %u %u %255s %15s",
-               &place, &m.id, &m.process, m.name, m.host, &m.port, &m.peer_port,
-               m.zone, status) != 9 ||
-        place >= NODES_MAX)
-        return false;
-    while (m.status < FORCED && strcmp(status, status_names[m.status]) != 0)
-        m.status++;
-    v->members[place] = m;
-    return true;
+/* Return the slot of an incarnation, or NO_SLOT if it is not in the view. */
+static unsigned view_find_incarnation(const struct view *view,
+                                      uint64_t incarnation) {
+    for (unsigned slot = 0; slot < NODES_MAX; slot++)
+        if (view->members[slot].incarnation == incarnation)
+            return slot;
+    return NO_SLOT;
 }
 
-/* Reads the line of a partition. */
-static bool share_parse(char *line, struct share *share) {
-    for (share->epoch = strtoul(line, &line, 10); *line == ' ';) {
-        unsigned long place = strtoul(line, &line, 10);
-
-        if (place >= NODES_MAX || share->count == HOLDERS_MAX)
-            return false;
-        share->holders[share->count++] = (uint8_t)place;
-    }
-    return *line == '\n' && share->count > 0;
+/* Return the slot of a data directory, or NO_SLOT if it is not in the view. */
+static unsigned view_find_directory(const struct view *view,
+                                    uint64_t directory_id) {
+    for (unsigned slot = 0; slot < NODES_MAX; slot++)
+        if (view->members[slot].directory_id == directory_id)
+            return slot;
+    return NO_SLOT;
 }
 
-/* Reads a view, which the caller frees. NULL: the text is none. */
-static struct view *view_parse(struct slice text) {
-    char *copy = memory_zeroed(text.n + 1, 1), *line = copy;
-    struct view *v = memory_zeroed(1, sizeof *v);
-    unsigned n = 0;
+/* Return the index of `slot` in an array, or `count` if it is not there. */
+static unsigned slots_find(const uint8_t *slots, unsigned count,
+                           unsigned slot) {
+    unsigned index = 0;
 
-    memcpy(copy, text.p, text.n);
-    line += cluster_parse(copy, &v->cluster);
-    bool fine = sscanf(line, "%" SCNu64, &v->number) == 1 &&
-                v->cluster.partitions - 1 < RING_PARTITIONS_MAX &&
-                (v->cluster.partitions & (v->cluster.partitions - 1)) == 0 &&
-                v->cluster.replicas - 1 < RING_REPLICAS_MAX;
-    while (fine && (line = strchr(line, '\n')) != NULL && *++line != '\0')
-        fine = *line == 'n' ? member_parse(line, v)
-                            : n < v->cluster.partitions &&
-                                  share_parse(line, &v->shares[n++]);
-    free(copy);
-    if (fine && n == v->cluster.partitions && n > 0)
-        return v;
-    free(v);
-    return NULL;
+    while (index < count && slots[index] != slot)
+        index++;
+    return index;
 }
 
-/* The place that a process has in a view, or, for 0, a free one. NODES_MAX:
-   there is none. */
-static unsigned view_place(const struct view *v, uint64_t process) {
-    unsigned i = 0;
-
-    while (i < NODES_MAX && v->members[i].process != process)
-        i++;
-    return i;
+/* Return a node's rank. Nodes outside the set rank after all replicas. */
+static unsigned replica_set_rank(const struct replica_set *set, unsigned slot) {
+    return slots_find(set->slots, set->count, slot);
 }
 
-/* The rank of a node among n places; n: it has none. */
-static unsigned rank_among(const uint8_t *places, unsigned n, unsigned place) {
-    const uint8_t *at = memchr(places, (int)place, n);
-
-    return at != NULL ? (unsigned)(at - places) : n;
+static bool replica_set_contains(const struct replica_set *set, unsigned slot) {
+    return replica_set_rank(set, slot) < set->count;
 }
 
-/* Its rank among the replicas. 0: it leads; share->count: it is none. */
-static unsigned share_rank(const struct share *share, unsigned place) {
-    return rank_among(share->holders, share->count, place);
+/* Return true if a set consists of exactly these slots, in this order. */
+static bool replica_set_equals(const struct replica_set *set,
+                               const uint8_t *slots, unsigned count) {
+    return set->count == count && memcmp(set->slots, slots, count) == 0;
 }
 
-static bool share_has(const struct share *share, unsigned place) {
-    return share_rank(share, place) < share->count;
-}
-
-/* Whether a node is a replica of anything. */
-static bool view_uses(const struct view *v, unsigned place) {
-    for (unsigned i = 0; i < v->cluster.partitions; i++)
-        if (share_has(&v->shares[i], place))
+static bool view_has_replicas_on(const struct view *view, unsigned slot) {
+    for (unsigned i = 0; i < view->cluster.partition_count; i++)
+        if (replica_set_contains(&view->replica_sets[i], slot))
             return true;
     return false;
 }
 
-/* share_rank() among the replicas that the ring wants, which knows only the
-   nodes' names and zones. node->copies: it wants the node to be none. */
-static unsigned ring_rank(unsigned number, unsigned place) {
-    return rank_among(node->ring + number * node->copies, node->copies, place);
+/* ---- The ring. */
+
+/* Return the slots that the ring assigns to a partition, leader first. */
+static const uint8_t *ring_slots(unsigned partition_id) {
+    return node->ring.slots + partition_id * node->ring.replica_count;
 }
 
-static bool ring_wants(unsigned partition, unsigned place) {
-    return ring_rank(partition, place) < node->copies;
+/* Like replica_set_rank(), but for the ring's assignment. */
+static unsigned ring_rank(unsigned partition_id, unsigned slot) {
+    return slots_find(ring_slots(partition_id), node->ring.replica_count, slot);
 }
 
-/* Works out who should have what. */
-static void ring_make(void) {
-    struct ring_member members[NODES_MAX];
-    uint8_t places[NODES_MAX];
-    const struct view *v = node->view;
-    unsigned n = 0;
-
-    for (unsigned i = 0; i < NODES_MAX; i++)
-        if (v->members[i].id != 0 && v->members[i].status < LEAVING) {
-            members[n] =
-                (struct ring_member){v->members[i].name, v->members[i].zone};
-            places[n++] = (uint8_t)i;
-        }
-    free(node->ring);
-    node->ring = memory_zeroed(v->cluster.partitions, RING_REPLICAS_MAX);
-    node->copies = ring_assign(members, n, v->cluster.partitions,
-                               v->cluster.replicas, node->ring);
-    if (n > 0 && node->copies == 0)
-        die("the ring cannot be made");
-    for (unsigned i = 0; i < v->cluster.partitions * node->copies; i++)
-        node->ring[i] = places[node->ring[i]];
+static bool ring_assigns(unsigned partition_id, unsigned slot) {
+    return ring_rank(partition_id, slot) < node->ring.replica_count;
 }
 
-/* Writes node->text to a file, in the place of the one before. */
-static void file_write(const char *name, bool sync) {
+/* Assign the partitions to the members of a view that are not leaving. */
+static void ring_compute(struct ring *ring, const struct view *view) {
+    const struct cluster *cluster = &view->cluster;
+    struct ring_member candidates[NODES_MAX];
+    uint8_t candidate_slots[NODES_MAX];
+    unsigned count = 0;
+
+    for (unsigned slot = 0; slot < NODES_MAX; slot++) {
+        const struct member *member = &view->members[slot];
+
+        if (!member_exists(member) || member_is_leaving(member))
+            continue;
+        candidates[count] = (struct ring_member){member->name, member->zone};
+        candidate_slots[count++] = (uint8_t)slot;
+    }
+    free(ring->slots);
+    ring->slots = xcalloc(cluster->partition_count, RING_REPLICAS_MAX);
+    ring->replica_count =
+        ring_assign(candidates, count, cluster->partition_count,
+                    cluster->replication_factor, ring->slots);
+    if (count > 0 && ring->replica_count == 0)
+        panic("the ring cannot be made");
+
+    /* ring_assign() returns indexes into `candidates`. Convert them to
+     * slots. */
+    for (unsigned i = 0; i < cluster->partition_count * ring->replica_count;
+         i++)
+        ring->slots[i] = candidate_slots[ring->slots[i]];
+}
+
+/* ---- The text format. */
+
+/* Append the words with which both a view and the file "node" begin. */
+static void cluster_format(struct buf *out, const struct cluster *cluster) {
+    buf_printf(out, "estoraje 2 %" PRIx64 " %" PRIx64 " %" PRIx64 " %u %u ",
+               cluster->id, cluster->hash_secret[0], cluster->hash_secret[1],
+               cluster->replication_factor, cluster->partition_count);
+}
+
+/* Parse those words. Return their length, or 0 if they are malformed. */
+static int cluster_parse(const char *text, struct cluster *cluster) {
+    int len = 0;
+
+    sscanf(text, "estoraje 2 %" SCNx64 " %" SCNx64 " %" SCNx64 " %u %u %n",
+           &cluster->id, &cluster->hash_secret[0], &cluster->hash_secret[1],
+           &cluster->replication_factor, &cluster->partition_count, &len);
+    return len;
+}
+
+static bool cluster_is_valid(const struct cluster *cluster) {
+    return is_power_of_two(cluster->partition_count) &&
+           cluster->partition_count <= RING_PARTITIONS_MAX &&
+           cluster->replication_factor >= 1 &&
+           cluster->replication_factor <= RING_REPLICAS_MAX;
+}
+
+static bool cluster_equals(const struct cluster *a, const struct cluster *b) {
+    return memcmp(a, b, sizeof *a) == 0;
+}
+
+static void view_format(struct buf *out, const struct view *view) {
+    cluster_format(out, &view->cluster);
+    buf_printf(out, "%" PRIu64 "\n", view->number);
+    for (unsigned slot = 0; slot < NODES_MAX; slot++) {
+        const struct member *member = &view->members[slot];
+
+        if (!member_exists(member))
+            continue;
+        buf_printf(out, "node %u %" PRIx64 " %" PRIx64 " %s %s %u %u %s %s\n",
+                   slot, member->directory_id, member->incarnation,
+                   member->name, member->host, member->port, member->peer_port,
+                   member->zone, member_status_names[member->status]);
+    }
+    for (unsigned i = 0; i < view->cluster.partition_count; i++) {
+        const struct replica_set *set = &view->replica_sets[i];
+
+        buf_printf(out, "%" PRIu64, set->epoch);
+        for (unsigned rank = 0; rank < set->count; rank++)
+            buf_printf(out, " %u", set->slots[rank]);
+        buf_add_text(out, "\n");
+    }
+}
+
+/* Parse a "node" line into its slot. Return false if it is malformed. */
+static bool member_parse(const char *line, struct view *view) {
+    struct member member;
+    char status[16];
+    unsigned slot;
+
+    memset(&member, 0, sizeof member); /* Members are compared with memcmp(). */
+    int fields = sscanf(
+        line, "node %u %" SCNx64 " %" SCNx64 " %64s %255s %u %u %255s %15s",
+        &slot, &member.directory_id, &member.incarnation, member.name,
+        member.host, &member.port, &member.peer_port, member.zone, status);
+    if (fields != 9 || slot >= NODES_MAX)
+        return false;
+
+    member.status = MEMBER_FORCED;
+    for (unsigned i = 0; i < ARRAY_LENGTH(member_status_names); i++)
+        if (strcmp(status, member_status_names[i]) == 0)
+            member.status = i;
+    view->members[slot] = member;
+    return true;
+}
+
+/* Parse a partition's line. Return false if it is malformed. */
+static bool replica_set_parse(const char *line, struct replica_set *set) {
+    char *rest;
+
+    set->epoch = strtoul(line, &rest, 10);
+    while (*rest == ' ') {
+        unsigned long slot = strtoul(rest, &rest, 10);
+
+        if (slot >= NODES_MAX || set->count == REPLICA_SET_MAX)
+            return false;
+        set->slots[set->count++] = (uint8_t)slot;
+    }
+    return *rest == '\n' && set->count > 0;
+}
+
+/* Return the start of the next line, or NULL if `line` is the last one. */
+static const char *next_line(const char *line) {
+    const char *end = strchr(line, '\n');
+
+    return end != NULL && end[1] != '\0' ? end + 1 : NULL;
+}
+
+/* Parse a string into a zeroed view. Return false if it is malformed. */
+static bool view_parse_string(const char *text, struct view *view) {
+    unsigned set_count = 0;
+
+    text += cluster_parse(text, &view->cluster);
+    if (!cluster_is_valid(&view->cluster))
+        return false;
+    if (sscanf(text, "%" SCNu64, &view->number) != 1)
+        return false;
+    for (const char *line = next_line(text); line; line = next_line(line)) {
+        bool is_valid = false;
+
+        if (line[0] == 'n')
+            is_valid = member_parse(line, view);
+        else if (set_count < view->cluster.partition_count)
+            is_valid =
+                replica_set_parse(line, &view->replica_sets[set_count++]);
+        if (!is_valid)
+            return false;
+    }
+    return set_count == view->cluster.partition_count;
+}
+
+/* Return a newly allocated view, or NULL if the text is malformed. */
+static struct view *view_parse(struct slice text) {
+    struct view *view = xcalloc(1, sizeof *view);
+    struct buf string = {0};
+
+    buf_add_slice(&string, text);
+    *buf_extend(&string, 1) = '\0';
+    bool is_valid = view_parse_string((const char *)string.data, view);
+    buf_free(&string);
+    if (is_valid)
+        return view;
+    free(view);
+    return NULL;
+}
+
+/* ---- The files "view" and "node". */
+
+enum durability { UNSYNCED, SYNCED };
+
+/* Write the temporary file `fd` and rename it. Return 0 or an errno. */
+static int file_install(int fd, const char *name, struct slice contents,
+                        enum durability durability) {
+    int error = file_write_at(fd, contents.data, contents.len, 0, USE_RESERVE);
+
+    if (error != 0)
+        return error;
+    if (durability == SYNCED && fsync(fd) != 0)
+        return errno;
+    if (rename("new", name) != 0)
+        return errno;
+    if (durability == SYNCED && fsync(node->disk.directory_fd) != 0)
+        return errno;
+    return 0;
+}
+
+/* Atomically replace a small file. Exit on failure, except that a full disk is
+ * tolerated for a file that need not be durable. */
+static void file_replace(const char *name, struct slice contents,
+                         enum durability durability) {
     int fd = open("new", O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0600);
-    bool fine = fd >= 0 &&
-                write_at(fd, node->text.p, node->text.n, 0, true) == 0 &&
-                (!sync || fsync(fd) == 0) && rename("new", name) == 0 &&
-                (!sync || fsync(node->directory) == 0);
+    int error = fd < 0 ? errno : file_install(fd, name, contents, durability);
 
-    int error = fine ? 0 : errno;
-    if (!fine)
-        say("warning", "cannot write %s/%s: %s", node->flags.data, name,
-            strerror(error));
-    if (!fine && (sync || !no_space(error)))
-        exit(1); /* the next process would not know who it is; or nothing can be
-                    kept here any more */
+    if (error != 0) {
+        server_log("warning", "cannot write %s/%s: %s", node->flags.data_path,
+                   name, strerror(error));
+        if (durability == SYNCED || !is_out_of_space(error))
+            exit(EXIT_FAILURE);
+    }
     if (fd >= 0)
         close(fd);
 }
 
-/* Keeps who this node is: node_identify() refuses to start without. state:
-   joined, alone, or new: as far as it knows it is in no view yet, and has
-   nothing. */
-static void node_save(const char *state) {
-    cluster_text(&node->cluster, &node->text);
-    buf_print(&node->text, "%" PRIx64 " %s\n", node->self.id, state);
-    buf_print(&node->text, "%" PRIx64 "\n",
-              checksum(node->text.p, node->text.n, 0));
-    file_write("node", true);
-    node->known = true;
+/* Save a copy of the view, with which an operator can restore a lost etcd. */
+static void view_save(const struct view *view) {
+    struct buf text = {0};
+
+    view_format(&text, view);
+    file_replace("view", buf_slice(&text), UNSYNCED);
+    buf_free(&text);
 }
 
-/* --------------------------------------------------------------------- Nodes
+/* The last word of the identity in the file "node". */
+#define IDENTITY_NEW        "new" /* We have not adopted any view yet. */
+#define IDENTITY_STANDALONE "alone"
+#define IDENTITY_JOINED     "joined"
+
+/* Save the cluster's settings, our directory id and one of the words above. A
+ * second line holds a checksum. */
+static void identity_save(const char *state) {
+    struct buf text = {0};
+
+    cluster_format(&text, &node->cluster);
+    buf_printf(&text, "%" PRIx64 " %s\n", node->self.directory_id, state);
+    buf_printf(&text, "%" PRIx64 "\n", checksum(text.data, text.len, 0));
+    file_replace("node", buf_slice(&text), SYNCED);
+    buf_free(&text);
+    node->is_identity_saved = true;
+}
+
+/* ----------------------------------------------------- Heartbeats and leases
  *
- * Two nodes share one connection for logs and requests, LOGS, which one of them
- * opens. And each opens one to the other, BEATS, where nothing large can delay
- * heartbeats and views; nor can many clients: see conns_read(). Answers come
- * back on the same connection.
+ * This chapter connects the nodes, detects failures and grants leases.
  *
- * A heartbeat that was sent at time t, and answered, is a lease until t + 1 s:
- * until then the other node enters no epoch of which this one does not know. So
- * a replica that has a lease from every other one knows that nothing was
- * written without it, and may answer a read alone; one that is cut off has none
- * after a second, and refuses each request after WAIT_MS. This needs clocks
- * that run equally fast, to a tenth, whatever time they show: else old values
- * may be read, though no write is lost.
+ * Links. Each pair of nodes shares one data link for records and forwarded
+ * requests. In addition, each node opens a heartbeat link to every other node.
+ * That link carries only heartbeats and views, so bulk transfers cannot delay
+ * them. A reply always travels on the link that carried the request.
  *
- * Whoever has an older view is sent the newer one, and gets no lease before it
- * has that.
+ * Failure detection. Every node sends heartbeats every 200 ms. A peer counts as
+ * unreachable after one second without a reply, or as soon as its port rejects
+ * connections, which means that its process has exited.
+ *
+ * Leases. A heartbeat reply also grants a lease, which says: "For the next
+ * second, I will not join any epoch that you do not know about." A replica that
+ * holds a lease from every other replica knows that no write can be committed
+ * without it, so it can serve reads from its own log.
+ *
+ * The holder counts 1000 ms from the moment it sent the heartbeat, and the
+ * grantor counts 1100 ms from the moment it replied. The holder therefore gives
+ * up the lease first, provided that the two clocks run at the same rate to
+ * within 10%. The clocks do not need to show the same time.
+ *
+ * Views. Heartbeats and replies carry the sender's view number. A node with an
+ * outdated view is sent the current one, and gets no lease until it has it.
  */
 
-/* Whether a node was not heard for the time of a lease, or its process has
-   ended. */
-static bool peer_silent(unsigned place) {
-    const struct peer *p = &node->peers[place];
+#define HEARTBEAT_MS          200
+#define PEER_TIMEOUT_MS       1000
+#define LEASE_MS              1000
+#define LEASE_GRANT_MS        (LEASE_MS + LEASE_MS / 10)
+#define RECONNECT_MS          40
+#define DATA_LINK_FALLBACK_MS 1000
+#define REJECTION_QUIET_MS    75000 /* See link_log_rejection(). */
 
-    return place != node->me && (p->gone || node->now > p->heard + LEASE_MS);
+/* ---- Failure detection. */
+
+static bool peer_is_unreachable(unsigned slot) {
+    const struct peer *peer = &node->peers[slot];
+
+    if (slot == node->my_slot)
+        return false;
+    return peer->has_exited ||
+           node->now > peer->last_heard_at + PEER_TIMEOUT_MS;
 }
 
-/* What only nodes of this cluster can say, and only with its -secretFile. */
-static uint64_t node_token(void) {
-    return checksum((const uint8_t *)node->secret, strlen(node->secret),
-                    node->cluster.id);
+/* Return true if `slot` holds a member other than this node. */
+static bool slot_is_peer(unsigned slot) {
+    return slot != node->my_slot && member_exists(&node->view->members[slot]);
 }
 
-/* Finds the place in the view of a process that has connected. */
-static void peer_linked(struct conn *c) {
-    c->place = view_place(node->view, c->id);
-    if (c->link == LOGS && c->place < NODES_MAX && !c->dead)
-        node->peers[c->place].links[LOGS] = c;
-}
+static bool peer_has_established_link(unsigned slot) {
+    for (unsigned i = 0; i < node->loop.conn_count; i++) {
+        const struct conn *conn = node->loop.conns[i];
 
-/* Keeps up the connections to a node. One for logs and requests is enough,
-   since what goes out in a turn goes out together: one of the two opens it, and
-   the other one if that does not work. */
-static void peer_connect(unsigned place) {
-    struct peer *p = &node->peers[place];
-    uint64_t process = node->view->members[place].process;
-
-    if (p->links[LOGS] != NULL && p->links[LOGS]->up)
-        p->linked = node->now;
-    /* When another one is away this node is needed, however slow its disk. */
-    if (peer_silent(place) && view_uses(node->view, place))
-        node->slow_until = 0;
-    for (enum link_kind k = 0; k < LINKS; k++) {
-        if (p->links[k] != NULL || node->now < p->retry[k] ||
-            (k == LOGS && process < node->self.process &&
-             node->now < p->linked + LEASE_MS))
-            continue;
-        p->retry[k] = node->now + 2 * TICK_MS;
-        struct conn *c = endpoint_connect(&p->endpoint, LINK, place);
-        p->links[k] = c;
-        if (c == NULL)
-            continue;
-        c->link = k;
-        frame_send(c, HELLO, k, 0, node->self.process, process, node_token(),
-                   nothing);
+        if (conn->remote.slot == slot && conn->is_established)
+            return true;
     }
+    return false;
 }
 
-/* Notes that a node has the view of this number, and sends it ours if that is
-   newer. */
-static void view_offer(struct conn *c, uint64_t number) {
-    node->peers[c->place].view = number;
-    if (number >= node->view->number || conn_unsent(c) >= UNSENT_MAX)
+/* A peer's port has rejected our connection. Its process must have exited,
+ * unless it has more addresses to try or is still connected to us. */
+static void peer_handle_closed_port(unsigned slot) {
+    struct peer *peer = &node->peers[slot];
+    bool was_last_address = peer->endpoint.next_address == 0;
+
+    peer->has_exited = was_last_address && !peer_has_established_link(slot);
+    peer->endpoint.address_len = 0;
+}
+
+/* ---- Reports.
+ *
+ * Every heartbeat reply includes a short report on the sender. A leader uses it
+ * to reject writes that a replica has no space for, and to avoid transferring
+ * leadership to a node that declines it. The rest is for operators. */
+
+/* This is defined in "Large values". */
+static uint64_t uploads_count_chunks(const struct log *log);
+
+/* Store the latest report of a peer or of this node. */
+static void report_store(unsigned slot, const struct node_report *report) {
+    struct node_report *stored = &node->peers[slot].report;
+
+    *stored = *report;
+}
+
+static void report_add_partition(struct node_report *report,
+                                 const struct partition *partition) {
+    const struct log *log = &partition->log;
+
+    report->keys += log->index.count - uploads_count_chunks(log);
+    report->bytes += log->index.live_bytes;
+
+    /* A leader cannot send a corrupt log to learners. */
+    if (log->is_corrupt &&
+        replica_set_contains(partition->replicas, node->my_slot))
+        report->declines_leadership = true;
+    if (log->io_error != 0 || log->is_corrupt)
+        snprintf(report->disk_problem, MESSAGE_TEXT_MAX, "has failed at %s: %s",
+                 log->name,
+                 log->io_error != 0 ? strerror(log->io_error) : "damaged");
+}
+
+/* Recompute this node's report. */
+static void report_refresh(void) {
+    struct node_report report = {.is_disk_full = node->disk.is_full,
+                                 .declines_leadership = node_is_stopping()};
+
+    if (node->disk.is_full)
+        strcpy(report.disk_problem, "is full: delete keys, or make room");
+    else if (node->now < node->disk.slow_until)
+        strcpy(report.disk_problem, "is slow: it is no replica for a while");
+    for (unsigned i = 0; i < node->partition_count; i++)
+        report_add_partition(&report, &node->partitions[i]);
+    report_store(node->my_slot, &report);
+}
+
+/* Add a report to a heartbeat reply, whose body will point into `text`. */
+static void report_encode(const struct node_report *report,
+                          struct message *message, struct buf *text) {
+    if (report->is_disk_full)
+        message->reply.flags |= REPLY_DISK_FULL;
+    if (report->declines_leadership)
+        message->reply.flags |= REPLY_DECLINES_LEADERSHIP;
+    buf_printf(text, "%" PRIu64 " %" PRIu64 " %s%c", report->keys,
+               report->bytes, report->disk_problem, '\0');
+    message->body = buf_slice(text);
+}
+
+static struct node_report report_decode(const struct message *message) {
+    struct slice body = message->body;
+    struct node_report report = {
+        .is_disk_full = message->reply.flags & REPLY_DISK_FULL,
+        .declines_leadership =
+            message->reply.flags & REPLY_DECLINES_LEADERSHIP};
+
+    if (body.len > 0 && body.data[body.len - 1] == '\0')
+        sscanf((const char *)body.data, "%" SCNu64 "%" SCNu64 " %249[^\n]",
+               &report.keys, &report.bytes, report.disk_problem);
+    return report;
+}
+
+/* ---- Heartbeats. */
+
+/* Record which view a peer has, and send it ours if ours is newer. */
+static void peer_sync_view(struct conn *link, uint64_t peer_view_number) {
+    if (link->remote.slot != NO_SLOT)
+        node->peers[link->remote.slot].view_number = peer_view_number;
+    if (peer_view_number >= node->view->number)
         return;
-    view_text(node->view, &node->text);
-    frame_send(c, VIEW, 0, 0, node->revision, 0, 0, buf_slice(&node->text));
+    if (conn_unsent_bytes(link) >= OUTPUT_MAX)
+        return; /* We will try again after the next heartbeat. */
+
+    struct message message = {.type = MESSAGE_VIEW};
+    struct buf text = {0};
+    view_format(&text, node->view);
+    message.view.etcd_revision = node->etcd.view_revision;
+    message.body = buf_slice(&text);
+    message_send(link, &message);
+    buf_free(&text);
 }
 
-/* Counts what this node has, and says what is wrong with its disk. */
-static void figures_count(void) {
-    struct figures f = {0};
-    bool yields = node->stopping != 0; /* others should lead what it leads */
+/* Send a heartbeat on every link, including data links and inbound links. A
+ * firewall may allow connections in only one direction, and an idle link could
+ * die without our noticing. */
+static void heartbeats_send(void) {
+    for (unsigned i = 0; i < node->loop.conn_count; i++) {
+        struct conn *conn = node->loop.conns[i];
+        struct message message = {.type = MESSAGE_HEARTBEAT};
 
-    if (node->full || node->now < node->slow_until)
-        snprintf(f.trouble, TEXT_MAX,
-                 node->full ? "is full: delete keys, or make room"
-                            : "is slow: it is no replica for a while");
-    for (unsigned i = 0; i < node->partitions; i++) {
-        const struct log *log = &node->parts[i].log;
-
-        f.keys += log->used;
-        for (size_t k = 0; k < log->upload_count; k++)
-            f.keys -= log->uploads[k].pieces; /* these are none */
-        f.bytes += log->live;
-        /* Guests may not get all of a damaged log. */
-        yields |= log->rotten && share_has(node->parts[i].share, node->me);
-        if (log->failed || log->rotten)
-            snprintf(f.trouble, TEXT_MAX, "has failed at %s: %s", log->name,
-                     log->failed ? strerror(log->failed) : "damaged");
+        if (conn->remote.slot == NO_SLOT ||
+            conn_unsent_bytes(conn) >= OUTPUT_MAX)
+            continue;
+        message.heartbeat.sent_at = now_ms();
+        message.heartbeat.view_number = node->view->number;
+        message_send(conn, &message);
     }
-    node->peers[node->me].figures = f;
-    node->peers[node->me].flags =
-        (node->full ? ALIVE_FULL : 0u) | (yields ? ALIVE_YIELDS : 0u);
 }
 
-/* Sends a heartbeat over each connection, whoever has opened it: a firewall may
-   let one of the two through only, and one on which nothing is sent may be dead
-   without a sign. */
-static void beats_send(void) {
-    node->beaten = node->now;
-    figures_count();
-    for (unsigned i = 0; i < node->conn_count; i++)
-        if (node->conns[i]->place < NODES_MAX &&
-            conn_unsent(node->conns[i]) < UNSENT_MAX)
-            frame_send(node->conns[i], BEAT, 0, 0, now_ms(), node->view->number,
-                       0, nothing);
+/* Reply to a heartbeat, and grant a lease if the sender's view is current. A
+ * node that is not in the view yet gets a reply too, because it needs to find
+ * out which members are alive before it joins. */
+static void handle_heartbeat(struct conn *link, const struct message *message) {
+    unsigned slot = link->remote.slot;
+    bool is_live_member = slot != NO_SLOT && !node->peers[slot].has_exited;
+    bool has_current_view =
+        message->heartbeat.view_number >= node->view->number;
+    struct message reply = {.type = MESSAGE_HEARTBEAT_REPLY};
+    struct buf report_text = {0};
+
+    reply.reply.heartbeat_sent_at = message->heartbeat.sent_at;
+    reply.reply.view_number = node->view->number;
+    if (is_live_member && has_current_view) {
+        node->peers[slot].lease_granted_until = now_ms() + LEASE_GRANT_MS;
+        reply.reply.flags |= REPLY_GRANTS_LEASE;
+    }
+    report_encode(&node->peers[node->my_slot].report, &reply, &report_text);
+    message_send(link, &reply);
+    buf_free(&report_text);
+    peer_sync_view(link, message->heartbeat.view_number);
 }
 
-/* Answers a heartbeat, with a lease if the other node's view is not older. Who
-   is not in the view gets none: it only wants to know who lives. */
-static void beat_answer(struct conn *c, const struct frame *f) {
-    bool lease = f->b >= node->view->number && c->place < NODES_MAX &&
-                 !node->peers[c->place].gone;
-    const struct peer *own = &node->peers[node->me];
+static void handle_heartbeat_reply(struct conn *link,
+                                   const struct message *message) {
+    struct peer *peer = &node->peers[link->remote.slot];
+    struct node_report report = report_decode(message);
 
-    if (lease)
-        node->peers[c->place].gave = now_ms() + LEASE_MS + LEASE_MS / 10;
-    node->text.n = 0;
-    buf_print(&node->text, "%" PRIu64 " %" PRIu64 " %s%c", own->figures.keys,
-              own->figures.bytes, own->figures.trouble, '\0');
-    frame_send(c, ALIVE, 0, 0, f->a, node->view->number,
-               own->flags | (lease ? ALIVE_LEASE : 0), buf_slice(&node->text));
-    view_offer(c, f->b);
+    peer->last_heard_at = node->now;
+    peer->has_exited = false;
+    if (message->reply.flags & REPLY_GRANTS_LEASE) {
+        uint64_t expiry = message->reply.heartbeat_sent_at + LEASE_MS;
+
+        /* Replies on different links can overtake each other. */
+        peer->lease_held_until = max(peer->lease_held_until, expiry);
+    }
+    report_store(link->remote.slot, &report);
+    peer_sync_view(link, message->reply.view_number);
 }
 
-/* Our heartbeat was answered. */
-static void beat_answered(struct conn *c, const struct frame *f) {
-    struct peer *p = &node->peers[c->place];
+/* ---- Links. */
 
-    p->heard = node->now;
-    p->gone = false;
-    p->flags = f->c;
-    if (f->c & ALIVE_LEASE && f->a + LEASE_MS > p->lease)
-        p->lease = f->a + LEASE_MS;
-    memset(&p->figures, 0, sizeof p->figures);
-    if (f->body.n > 0 && f->body.p[f->body.n - 1] == '\0')
-        sscanf((const char *)f->body.p, "%" SCNu64 "%" SCNu64 " %249[^\n]",
-               &p->figures.keys, &p->figures.bytes, p->figures.trouble);
-    view_offer(c, f->b);
+/* Return the token with which a node proves, in HELLO, that it belongs to this
+ * cluster and knows the contents of -secretFile. */
+static uint64_t cluster_token(void) {
+    return checksum(node->secret, strlen(node->secret), node->cluster.id);
+}
+
+/* Open a link, unless it already exists or the last attempt was too recent. */
+static void peer_open_link(unsigned slot, enum link_kind kind) {
+    struct peer *peer = &node->peers[slot];
+
+    if (peer->links[kind] != NULL || node->now < peer->reconnect_at[kind])
+        return;
+    peer->reconnect_at[kind] = node->now + RECONNECT_MS;
+    struct conn *link =
+        endpoint_connect(&peer->endpoint, CONN_LINK_OUTBOUND, slot);
+    if (link == NULL)
+        return;
+    link->remote.link_kind = kind;
+    peer->links[kind] = link;
+
+    struct message message = {.type = MESSAGE_HELLO};
+    message.link_kind = kind;
+    message.hello.from_incarnation = node->self.incarnation;
+    message.hello.to_incarnation = node->view->members[slot].incarnation;
+    message.hello.token = cluster_token();
+    message_send(link, &message);
+}
+
+/* Keep our links to a peer open. The node with the lower incarnation opens the
+ * shared data link. If that fails for a second, the other one tries too. */
+static void peer_maintain_links(unsigned slot) {
+    struct peer *peer = &node->peers[slot];
+    const struct conn *data_link = peer->links[LINK_DATA];
+
+    if (data_link != NULL && data_link->is_established)
+        peer->data_link_seen_at = node->now;
+    bool is_our_job =
+        node->self.incarnation <= node->view->members[slot].incarnation;
+    bool is_overdue =
+        node->now >= peer->data_link_seen_at + DATA_LINK_FALLBACK_MS;
+
+    peer_open_link(slot, LINK_HEARTBEAT);
+    if (is_our_job || is_overdue)
+        peer_open_link(slot, LINK_DATA);
+}
+
+/* Look up which member an inbound link belongs to. This is repeated for every
+ * new view, because a node connects before it has a slot. */
+static void link_attach(struct conn *link) {
+    struct remote *remote = &link->remote;
+
+    remote->slot = view_find_incarnation(node->view, remote->incarnation);
+    if (remote->slot != NO_SLOT && remote->link_kind == LINK_DATA &&
+        !link->is_dead)
+        node->peers[remote->slot].links[LINK_DATA] = link;
+}
+
+/* A rejected node retries many times a second, so we log only the first
+ * rejection after a quiet period. */
+static void link_log_rejection(void) {
+    if (node->now >= node->stats.hello_rejected_at + REJECTION_QUIET_MS)
+        server_log("warning", "refused a node of another cluster or secret");
+    node->stats.hello_rejected_at = node->now;
+}
+
+/* Handle the first message on an inbound link. Return false to reject it. */
+static bool handle_hello(struct conn *link, const struct message *message) {
+    struct remote *remote = &link->remote;
+
+    if (message->type != MESSAGE_HELLO || message->link_kind >= LINK_KINDS ||
+        message->hello.token != cluster_token()) {
+        link_log_rejection();
+        return false;
+    }
+    /* A link that was meant for our previous incarnation must not be used, or
+     * we would grant leases in its name. */
+    if (message->hello.to_incarnation != node->self.incarnation)
+        return false;
+    remote->incarnation = message->hello.from_incarnation;
+    remote->link_kind = message->link_kind;
+    link->is_established = true;
+
+    /* The new link replaces any earlier one of the same kind. */
+    for (unsigned i = 0; i < node->loop.conn_count; i++) {
+        struct conn *other = node->loop.conns[i];
+
+        if (other == link || other->kind != CONN_LINK_INBOUND)
+            continue;
+        if (other->remote.incarnation == remote->incarnation &&
+            other->remote.link_kind == remote->link_kind)
+            conn_close(other);
+    }
+    link_attach(link);
+    return true;
 }
 
 /* --------------------------------------------------------------- Replication
  *
- * A partition is a log. An epoch is a time in which it has the same replicas,
- * in one order, the leader first; and another one begins when one of them
- * starts again, which may lack what it said it had, and has forgotten what
- * leases it gave. Whatever happened to a replica (it was away, it is new, it
- * lost its power or its disk), there is one cure: it cuts what the leader does
- * not have, which was never settled, and gets what follows. A log never goes
- * another way, and a leader cuts nothing, since what others lack may be
- * settled, and lost by them. If another replica has more than the leader, no
- * epoch opens, and the next view lets that one lead.
+ * Each partition is a log that is stored on a few nodes, its replicas. The
+ * first replica is the leader, and the others follow it. A node that is about
+ * to become a replica starts out as a learner: a follower that receives the log
+ * but serves no requests. Writes do not wait for it while it catches up.
  *
- *     state     what a node does                        what moves it on
+ * THE PATH OF ONE WRITE
  *
- *     NONE      it has nothing to do with the           a view
- *               partition, and deletes its log
- *     OUT       a new epoch has begun, and it waits     leases_over()
- *     CLOSED    the leader hears what the others        part_settle(): all
- *               have, and gives them its log            have it; it says so
- *     OPEN      the same, and requests are answered     a view
+ *   1. The leader gives the record the next version and appends it to its own
+ *      log (leader_append()).
+ *   2. It sends APPEND to every follower (leader_replicate()).
+ *   3. Each follower appends the record and replies with ACK (handle_append(),
+ *      follower_send_ack()).
+ *   4. Once every replica has the record, it is committed. The leader sends
+ *      COMMIT (leader_advance_commit()) and responds to the client.
+ *   5. Any replica can now return the record to readers without contacting the
+ *      others (partition_can_serve_reads()).
  *
- * A node that the ring wants, and that is no replica, is a guest: it gets the
- * log like the others, so that no write has to wait for it meanwhile, and is
- * CLOSED until a view makes it a replica. A new leader sends it what it lacks,
- * or all, if some of that was left out by compaction: so half of a compacted
- * log is worth nothing. If the guest dies meanwhile nobody waits for it, unless
- * it counts already (rule 5): then writes wait for the next view. Requests are
- * answered all the while; they wait for a moment when the guest becomes a
- * replica, since a new epoch has to open. The others say ASK and HAVE, the
- * leader the rest, and all that counts in one epoch only:
+ * HOW THIS DIFFERS FROM RAFT
  *
- *     ASK v       I need the log; my last record is v
- *     LATER       not now: ask again
- *     FROM v      cut yours behind v, or drop it, and ask again; if there was
- *                 nothing to cut, here is the rest
- *     RECORD      the next record
- *     HAVE v      I have all up to v
- *     SETTLED v   the epoch is open, and all replicas have all up to v, which
- *                 may be read
+ * The protocol is primary-backup replication, closest to PacificA (Lin, Yang,
+ * Zhang and Zhou, 2008). The replica set corresponds to Kafka's in-sync
+ * replicas, and an epoch corresponds to a Raft term.
  *
- * Why nothing is lost. All replicas have what is settled, and so has whoever
- * becomes one. They are never fewer than a majority of -replicas (once there
- * are so many nodes), and one that keeps its disk is enough, if it takes part
- * in the next epoch: that opens when all have the log whose last version is the
- * highest of theirs. That log lacks nothing settled: the leader that wrote its
- * last record had all that was settled before, and logs have no gaps.
+ *   - A commit needs all replicas, not a majority. This is what allows every
+ *     replica to serve reads. The price is that a failed replica blocks writes
+ *     until it has been evicted from the replica set.
+ *   - There are no elections. The view names the replicas and their leader, and
+ *     it is changed by compare-and-swap in etcd (see "Reconfiguration"). One
+ *     consensus group thus serves all partitions, and requests never touch it.
+ *   - A leader never overrules a replica whose log is more up to date. It steps
+ *     aside instead, because it may itself have lost committed records.
  *
- * Why nothing old is read. Who reads in an epoch has a lease (see "Nodes") from
- * each other replica. Each of these, even restarted, enters a later epoch only
- * when its leases to all who may still be in the old one are over. So once one
- * has entered, the old epoch is over: nobody reads there, and no write is
- * settled, even if its leader still thinks that it leads. And a later epoch
- * opens only when all its replicas have entered. At least one of them is of the
- * old epoch: they are a majority, and a view takes in fewer guests than that.
- * Guests that come later are let in only by a leader that was in the old epoch,
- * and has entered the new one, or once all replicas have.
+ * STATES
  *
- * For example, A leads, B and C follow, and A is cut off. Its leases end 1 s
- * after it sent the last heartbeat that was answered: from then on it answers
- * nothing. B and C wait 1.1 s after that answer. Only then do they enter the
- * epoch in which B leads, and take writes of which A does not know.
+ *   State        What the node does              What ends the state
+ *   ----------   -----------------------------   ----------------------------
+ *   UNASSIGNED   Nothing. It keeps no log.       A view assigns the partition.
+ *   WAITING      Nothing yet.                    Old leases expire (rule 4).
+ *   RECOVERING   Replicates; requests wait.      All logs are equal (rule 1).
+ *   ACTIVE       Replicates; serves requests.    The epoch ends.
  *
- * A write that was not settled when its leader died is settled if the next
- * epoch that opens has a replica with it, even hours later. Else all who have
- * it cut it off. Nobody can know which: its client is told 504. And who loses
- * the connection to the node that it had asked does not know either: that may
- * have passed the write on before it died.
+ * Every epoch starts in WAITING. A node "joins" the epoch when it moves on to
+ * RECOVERING. A learner never gets further, because its promotion begins a new
+ * epoch.
  *
- * The rules, which the functions name:
+ * MESSAGES
  *
- *     1  An epoch opens when all its replicas have the longest log of them,
- *        since from then on each may read alone. Who cannot get it is taken
- *        out.
- *     2  A write is settled when all replicas have it: so each may read alone,
- *        or lead next.
- *     3  A replica of an open epoch that has a lease from each other one reads
- *        alone.
- *     4  A node enters an epoch only once the leases are over that it gave to
- *        nodes with an older view.
- *     5  A guest that has all that is settled counts: from then on nothing is
- *        settled without it, or it might lack that as a replica. The next view
- *        takes it in, or not if it is away.
- *     6  The first replica that is not silent decides on the others, and who
- *        leads.
- *     7  Compaction remembers up to where it has left out records.
+ *   Message      Sender     Meaning
+ *   ----------   --------   ------------------------------------------------
+ *   FETCH v      follower   "Send me the log. My last version is v."
+ *   RETRY        leader     "Not now. Send FETCH again later."
+ *   TRUNCATE v   leader     "Keep nothing after v. I will send what follows."
+ *   APPEND r     leader     "Here is the next record."
+ *   ACK v        follower   "I have everything up to v."
+ *   COMMIT v     leader     "The epoch is active and committed up to v."
  *
- * This is nearest to PacificA (Lin, Yang, Zhang and Zhou, 2008), but that all
- * replicas read, the longest log leads, and a majority must be left. What is
- * settled is called committed there, and a guest a candidate; in Raft it is a
- * learner.
+ * FETCH and TRUNCATE form a handshake, which is repeated until the follower's
+ * log ends at a record that the leader also has. Usually one round is enough
+ * and nothing is removed. This is the only repair mechanism: a follower uses it
+ * whether it is new, was disconnected, or lost its disk. Every message names
+ * its epoch and has no effect in any other.
+ *
+ * RULES
+ *
+ *   1. An epoch becomes active only when every replica has the most up-to-date
+ *      of their logs, which is the one with the highest last version. Any other
+ *      log might lack committed records.
+ *   2. A record is committed only when every replica has it, so that any of
+ *      them can serve it or become the next leader.
+ *   3. A replica serves reads only in an active epoch, and only while it holds
+ *      a lease from every other replica. If a key's newest record is not
+ *      committed yet, the read waits until it is.
+ *   4. A node joins a new epoch only after its leases to nodes with an older
+ *      view have expired, because those nodes may still be serving reads.
+ *   5. Once a learner has caught up, commits wait for it too. Otherwise it
+ *      could fall behind again just as a view makes it a replica.
+ *   6. Only the first reachable replica evicts or reorders other replicas, so
+ *      that they do not make competing changes. An eviction must leave a
+ *      majority of the replication factor.
+ *   7. Compaction records its horizon, and a follower whose log ends before the
+ *      horizon gets a full resync. It could otherwise miss a tombstone.
+ *   8. A restart begins a new epoch in all of the node's partitions, because
+ *      the node may have lost records that it acknowledged. It has also
+ *      forgotten its leases, so it waits as if it had just granted one.
+ *
+ * EXAMPLE: THE LEADER IS ISOLATED
+ *
+ * A leads epoch 7, and B and C follow. Versions are written as epoch.counter.
+ * The timeouts are the real ones, and the network delays are examples.
+ *
+ *     ms   A                        B                      C
+ *      0   |<----- heartbeats ----->|<---- heartbeats ---->|  All have 7.41.
+ *     10   X  is isolated           |                      |
+ *     50   :  appends 7.42, but     |                      |
+ *          :  cannot commit it      |                      |
+ *   1000   :  its leases expire,    |  A is unreachable:   |
+ *          :  so reads stop         |  proposes {B, C}     |
+ *   1020   :                        |  etcd accepts it     |
+ *          :                        |------- VIEW 8 ------>|  WAITING
+ *   1100   :                        |  leases to A expire  |  RECOVERING
+ *   1101   :                        |<---- FETCH 7.41 -----|
+ *   1102   :                        |--- TRUNCATE 7.41 --->|
+ *   1103   :                        |<----- ACK 7.41 ------|
+ *   1104   :                        |---- COMMIT 7.41 ---->|  ACTIVE
+ *   5050   :  its client gets 504   |                      |
+ *
+ * When A returns, it becomes a learner and is told to truncate 7.42.
+ *
+ * EXAMPLE: THE LEADER LOSES DATA
+ *
+ * All replicas have 7.41 when A loses power. It restarts before it is evicted,
+ * but its log now ends at 7.30.
+ *
+ *   1. A's restart begins epoch 8, with A still as the leader (rule 8).
+ *   2. B and C send FETCH 7.41. A sees that its own log is behind, so it does
+ *      not answer, and the epoch never becomes active (rule 1).
+ *   3. A proposes epoch 9, with B as the leader.
+ *   4. A sends FETCH 7.30 and receives the missing records from B.
+ *
+ * If A returns with an empty disk instead, it has a new directory id and counts
+ * as a different node. B evicts the old A, and the new one joins as a learner.
+ *
+ * WHY COMMITTED RECORDS SURVIVE
+ *
+ *   1. Every replica has them (rule 2), and so does every learner that is
+ *      promoted (rule 5).
+ *   2. A majority of the replication factor remains in the replica set (rule
+ *      6). We assume that at least one of those replicas keeps its data.
+ *   3. The next epoch adopts a log that is at least as up to date as that
+ *      replica's log (rule 1).
+ *   4. The adopted log has all committed records, because logs have no gaps and
+ *      the leader that wrote its last record had all earlier commits.
+ *
+ * WHY READS ARE NEVER STALE
+ *
+ *   1. Within an epoch, a committed write is already in every replica's log. A
+ *      replica may not know yet that it is committed, but then the read waits
+ *      for COMMIT instead of returning the older value (rule 3).
+ *   2. That leaves writes in a later epoch. They need that epoch to be active,
+ *      so all of its replicas must have joined it.
+ *   3. At least one of them was a replica in the reader's epoch, because a view
+ *      promotes fewer learners than make a majority. A later view can promote
+ *      more, but only after an old replica has joined a newer epoch, because
+ *      only a leader with a verified log accepts learners.
+ *   4. That old replica joined only after the reader's lease had expired or the
+ *      reader had adopted the new view (rules 4 and 8). Either way, the reader
+ *      has stopped serving reads in the old epoch.
+ *
+ * WHAT IS DELIBERATELY NOT HANDLED
+ *
+ *   - If the leader fails before a write commits, the outcome is unknown and
+ *     the client gets 504 or loses its connection. The write takes effect if a
+ *     replica of the next active epoch has it, which may be hours later.
+ *   - Without -sync always, a power failure on several replicas at once can
+ *     lose the most recent commits.
+ *   - If clock rates differ by more than 10%, reads may be stale. No write is
+ *     lost.
+ *   - A failed replica cannot be evicted while etcd is down or while fewer than
+ *     a majority are healthy, so its partition stays unavailable. An operator
+ *     can override the majority with ?force, at the risk of losing data.
  */
 
-/* Tells another node something about a partition. */
-static void part_send(const struct part *part, struct conn *c,
-                      enum frame_type type, uint64_t a, uint64_t b,
-                      struct slice body) {
-    frame_send(c, type, part->number, part->share->epoch, a, b, 0, body);
+#define FETCH_RETRY_MS      5   /* The delay after RETRY. */
+#define FETCH_BACKOFF_MS    200 /* The delay when our disk may be failing. */
+#define LEARNER_SYNC_MS     20
+#define HANDSHAKE_BUDGET_MS 200 /* Time for handshakes in one iteration. */
+#define BACKLOG_WINDOW      (64 * KIB) /* Bytes queued on a link in catch-up. */
+#define LINK_QUEUE_MAX      (4 * MIB)  /* Bytes queued on a link at any time. */
+#define CONGESTED_BYTES     (2 * CHUNK_SIZE) /* See leader_expects_ack(). */
+#define CONGESTED_IDLE_MS   1000
+
+/* ---- Roles and states. */
+
+static bool partition_is_leader(const struct partition *partition) {
+    return partition->replicas->slots[0] == node->my_slot;
 }
 
-static bool part_leads(const struct part *part) {
-    return part->share->holders[0] == node->me;
+static bool partition_is_replica(const struct partition *partition) {
+    return replica_set_contains(partition->replicas, node->my_slot);
 }
 
-/* The version up to which this node can say that it has the log: on its disk,
-   with -sync always. */
-static uint64_t part_reach(const struct part *part) {
-    return node->always ? part->log.synced : part->log.last;
+static bool partition_is_active(const struct partition *partition) {
+    return partition->state == PARTITION_ACTIVE;
 }
 
-/* Deletes a log that is not needed, or is bad, or that comes anew from one that
-   was compacted up to a version. */
-static void part_drop(struct part *part, uint64_t compacted) {
-    unlink(part->log.name);
-    log_close(&part->log);
-    log_init(&part->log, part->number, "log");
-    part->log.left_out = compacted;
-    part->opened = false;
+static bool partition_has_joined_epoch(const struct partition *partition) {
+    return partition->state == PARTITION_RECOVERING ||
+           partition_is_active(partition);
 }
 
-/* A partition comes to another state. */
-static void part_enter(struct part *part, enum state state) {
-    if (part->state != state)
-        part->since = node->now;
-    part->state = state;
-    part->opened |= state == OPEN;
+/* Every change of state goes through this function. */
+static void partition_set_state(struct partition *partition,
+                                enum partition_state state) {
+    partition->state = state;
+    partition->state_since = node->now;
 }
 
-/* A new epoch begins: nothing that was agreed on in the old one holds. */
-static void part_begin(struct part *part) {
-    const struct share *share = part->share;
-
-    memset(&part->state, 0, sizeof *part - offsetof(struct part, state));
-    part_enter(part, OUT);
-    part->told = part->said = UINT64_MAX;
-    part->count = share->count;
-    for (unsigned i = 0; i < share->count; i++)
-        part->followers[i] = (struct follower){.place = share->holders[i],
-                                               .progress = node->now};
+/* Start a message about the current epoch of a partition. */
+static struct message partition_message(const struct partition *partition,
+                                        enum message_type type) {
+    return (struct message){.type = type,
+                            .partition_id = partition->id,
+                            .epoch = partition->replicas->epoch};
 }
 
-/* Rule 4. Whoever has a lease from this node may still read in the epoch
-   before: until that lease is over, or it has the new view, or its process has
-   ended. Before, this node does not take part. */
-static bool leases_over(const struct share *share) {
+/* Return the highest version that this node may claim to have. */
+static uint64_t log_ackable_version(const struct log *log) {
+    return node->sync_always ? log->synced_version : log->last_version;
+}
+
+/* Return the leader's record of a node, or NULL if it has none. */
+static struct progress *leader_find_follower(struct leader *leader,
+                                             unsigned slot) {
+    for (unsigned i = 0; i < leader->follower_count; i++)
+        if (leader->followers[i].slot == slot)
+            return &leader->followers[i];
+    return NULL;
+}
+
+/* Make a follower repeat the handshake, but not before `retry_at`. */
+static void follower_disconnect(struct follower *follower, uint64_t retry_at) {
+    follower->state = FOLLOWER_DISCONNECTED;
+    follower->link = NULL;
+    follower->next_fetch_at = retry_at;
+}
+
+/* ---- Writing and reading, in the order of the five steps above. */
+
+static void leader_replicate(struct partition *partition, struct slice record);
+static void leader_advance_commit(struct partition *partition);
+
+/* Step 1. Assign the next version to an encoded record, append it to the log
+ * and start replicating it. Return 0, or an errno if nothing was appended. */
+static int leader_append(struct partition *partition, struct record *record) {
+    struct log *log = &partition->log;
+    uint64_t epoch_start = partition->replicas->epoch << COUNTER_BITS;
+    bool is_delete = record->kind == RECORD_TOMBSTONE;
+
+    record_set_version(record, max(log->last_version, epoch_start) + 1);
+    int error = log_append(log, record, is_delete ? USE_RESERVE : KEEP_RESERVE);
+    if (error != 0)
+        return error;
+    node->disk.free_bytes -= min(node->disk.free_bytes, record->encoded.len);
+    leader_replicate(partition, record->encoded);
+    leader_advance_commit(partition); /* We may be the only replica. */
+    return 0;
+}
+
+/* Append a tombstone that no client is waiting for. Return 0 or an errno. */
+static int leader_append_tombstone(struct partition *partition,
+                                   struct slice key) {
+    struct record record = {.kind = RECORD_TOMBSTONE, .key = key};
+    struct buf encoded = {0};
+
+    record_encode(&encoded, &record);
+    int error = leader_append(partition, &record);
+    buf_free(&encoded);
+    return error;
+}
+
+static void leader_send_append(const struct partition *partition,
+                               struct progress *follower, struct slice record) {
+    struct message message = partition_message(partition, MESSAGE_APPEND);
+
+    message.body = record;
+    message_send(follower->link, &message);
+    follower->next_offset += record.len;
+}
+
+/* Step 2. Send the record that was just appended to every follower that has
+ * been sent all earlier ones. The others get it from leader_send_backlog(). */
+static void leader_replicate(struct partition *partition, struct slice record) {
+    struct leader *leader = &partition->leader;
+    uint64_t offset = partition->log.size - record.len;
+
+    for (unsigned i = 0; i < leader->follower_count; i++) {
+        struct progress *follower = &leader->followers[i];
+
+        if (follower->state != PROGRESS_STREAMING ||
+            follower->next_offset != offset)
+            continue;
+        if (conn_unsent_bytes(follower->link) <= LINK_QUEUE_MAX)
+            leader_send_append(partition, follower, record);
+    }
+}
+
+/* Step 3. Append a record from the leader. We need not check for gaps: the
+ * leader sends records in order on one link, starting where the handshake
+ * ended. If the record is invalid or cannot be written, we repeat the
+ * handshake. */
+static void handle_append(struct partition *partition,
+                          const struct message *message) {
+    struct log *log = &partition->log;
+    struct record record;
+
+    if (partition->follower.state != FOLLOWER_STREAMING)
+        return; /* It was sent before our latest FETCH arrived. */
+
+    /* Commits wait for a replica, so a replica must do all it can to append. */
+    bool is_replica = partition_is_replica(partition);
+    enum reserve_policy policy = is_replica ? USE_RESERVE : KEEP_RESERVE;
+    bool is_valid = record_decode(message->body, &record) &&
+                    record.version > log->last_version;
+    if (!is_valid || log_append(log, &record, policy) != 0)
+        follower_disconnect(&partition->follower, node->now + FETCH_BACKOFF_MS);
+}
+
+/* Tell the leader how far our log extends, if that has changed. This runs once
+ * per iteration of the event loop, so one ACK can cover many records. */
+static void follower_send_ack(struct partition *partition) {
+    struct follower *follower = &partition->follower;
+    uint64_t match_version = log_ackable_version(&partition->log);
+    uint64_t synced_version = partition->log.synced_version;
+
+    if (follower->has_acked && follower->acked_match_version == match_version &&
+        follower->acked_synced_version == synced_version)
+        return;
+
+    /* A learner with a slow disk avoids promotion by not acknowledging. */
+    if (!partition_is_replica(partition) && node->now < node->disk.slow_until)
+        return;
+    follower->has_acked = true;
+    follower->acked_match_version = match_version;
+    follower->acked_synced_version = synced_version;
+
+    struct message message = partition_message(partition, MESSAGE_ACK);
+    message.ack.match_version = match_version;
+    message.ack.synced_version = synced_version;
+    message_send(follower->link, &message);
+}
+
+/* Record a follower's progress. The commit version is advanced later in this
+ * iteration, by leader_step(). */
+static void handle_ack(struct conn *link, const struct message *message) {
+    struct partition *partition = &node->partitions[message->partition_id];
+    struct progress *follower =
+        leader_find_follower(&partition->leader, link->remote.slot);
+    const struct log *log = &partition->log;
+
+    partition_schedule(partition);
+    if (message->epoch != partition->replicas->epoch)
+        return;
+    if (follower == NULL || follower->link != link)
+        return;
+    if (message->ack.match_version > follower->match_version)
+        follower->stalled_since = node->now;
+    follower->match_version = message->ack.match_version;
+
+    /* Rule 5. A follower has caught up when it has every committed record and
+     * has synced its initial copy. Until the epoch is active, we must assume
+     * that any record in our log may be committed. */
+    uint64_t required_version = partition_is_active(partition)
+                                    ? log->commit_version
+                                    : log->last_version;
+    if (follower->match_version >= required_version &&
+        message->ack.synced_version >= follower->catch_up_version)
+        follower->is_caught_up = true;
+}
+
+/* Rules 2 and 5. Return true if commits must wait for this follower. */
+static bool leader_must_wait_for(const struct progress *follower) {
+    return !follower->is_learner || follower->is_caught_up;
+}
+
+/* Return the highest version that we and all required followers have. */
+static uint64_t leader_replicated_version(const struct partition *partition) {
+    const struct leader *leader = &partition->leader;
+    uint64_t version = log_ackable_version(&partition->log);
+
+    for (unsigned i = 0; i < leader->follower_count; i++)
+        if (leader_must_wait_for(&leader->followers[i]))
+            version = min(version, leader->followers[i].match_version);
+    return version;
+}
+
+/* Send COMMIT to the replicas. Learners serve no reads and do not need it. */
+static void leader_announce_commit(struct partition *partition) {
+    struct leader *leader = &partition->leader;
+    struct message message = partition_message(partition, MESSAGE_COMMIT);
+
+    message.commit.version = partition->log.commit_version;
+    for (unsigned i = 0; i < leader->follower_count; i++) {
+        const struct progress *follower = &leader->followers[i];
+
+        if (follower->state == PROGRESS_STREAMING && !follower->is_learner)
+            message_send(follower->link, &message);
+    }
+    leader->is_commit_announced = true;
+}
+
+/* Step 4. This is the only place where records become committed. It also
+ * activates a new epoch, once every replica has our whole log (rule 1). */
+static void leader_advance_commit(struct partition *partition) {
+    struct log *log = &partition->log;
+    uint64_t replicated_version = leader_replicated_version(partition);
+
+    if (!partition_is_active(partition)) {
+        if (replicated_version != log->last_version)
+            return;
+        partition_set_state(partition, PARTITION_ACTIVE);
+    }
+    if (replicated_version > log->commit_version) {
+        log->commit_version = replicated_version; /* The commit point. */
+        partition->leader.is_commit_announced = false;
+    }
+    if (!partition->leader.is_commit_announced)
+        leader_announce_commit(partition);
+}
+
+/* Record the leader's commit version. The first COMMIT of an epoch also tells
+ * us that the epoch is active. */
+static void handle_commit(struct partition *partition,
+                          const struct message *message) {
+    if (partition->follower.state != FOLLOWER_STREAMING)
+        return; /* It was sent before our latest FETCH arrived. */
+    if (!partition_is_active(partition))
+        partition_set_state(partition, PARTITION_ACTIVE);
+    partition->is_log_verified = true;
+    partition->log.commit_version = message->commit.version;
+}
+
+/* Step 5 and rule 3. Return true if this node may respond from its own log.
+ * Call this after the request has arrived. It reads the clock rather than
+ * node->now, because the process may have been paused during this iteration. */
+static bool partition_can_serve_reads(const struct partition *partition) {
+    const struct replica_set *replicas = partition->replicas;
+    const struct log *log = &partition->log;
     uint64_t now = now_ms();
 
-    for (unsigned i = 0; i < NODES_MAX; i++) {
-        const struct peer *p = &node->peers[i];
+    if (!partition_is_active(partition))
+        return false;
 
-        if (!p->gone && p->gave >= now && p->view < share->epoch)
+    /* We may be in the middle of repairing our log. */
+    if (!log->is_indexed || log->last_version < log->commit_version)
+        return false;
+    for (unsigned rank = 0; rank < replicas->count; rank++) {
+        unsigned slot = replicas->slots[rank];
+
+        if (slot != node->my_slot && now >= node->peers[slot].lease_held_until)
             return false;
     }
-    return now >= node->enter_at;
-}
-
-/* Rule 3. Whether this node may answer by its own log: the epoch is open, and
-   each other replica has said lately that it enters no other one of which this
-   node does not know. To be asked after the request was read. */
-static bool part_answers(const struct part *part) {
-    const struct share *share = part->share;
-    uint64_t now = now_ms();
-
-    for (unsigned i = 0; i < share->count; i++)
-        if (share->holders[i] != node->me &&
-            node->peers[share->holders[i]].lease <= now)
-            return false;
-    return part->state == OPEN && part->log.loaded &&
-           part->log.last >= part->log.settled;
-}
-
-/* ---- Rule 1, opening, and rule 2, writing: what the leader does.
- *
- * For example, its log ends with record 9, and a follower's with 7. What the
- * two say, and what the leader notes in struct follower:
- *
- *     ASK 7        had = 7
- *     FROM 7       had = 9, at = where 8 begins in the leader's file
- *     RECORD 8, 9  at = where 10 will begin
- *     HAVE 8       has = 8: if the epoch is open, all may be settled up to it
- *     HAVE 9       has = 9: a guest that has that on its disk counts now
- */
-
-/* ASK: a node needs the log. It waits for part_give(), or gets LATER: if the
-   two do not agree on the epoch, or this node does not take part in it yet, or
-   does not lead; if there are too many; if it is a guest, and something settled
-   may be missing here, as far as this node knows yet; if it is one that
-   counts, and has less now than it had: a view may be making it a replica, and
-   then what is left of its log is needed. */
-static void part_asked(struct conn *c, const struct frame *f) {
-    struct part *part = &node->parts[f->partition];
-    unsigned i = 0;
-
-    while (i < part->count && part->followers[i].place != c->place)
-        i++;
-    if (f->epoch != part->share->epoch || part->state < CLOSED ||
-        !part_leads(part) || i == HOLDERS_MAX ||
-        (i >= part->share->count && !part->opened) ||
-        (part->followers[i].counts && f->a < part->followers[i].has)) {
-        frame_send(c, LATER, f->partition, f->epoch, 0, 0, 0, nothing);
-        return;
-    }
-    if (i == part->count)
-        part->followers[part->count++] = (struct follower){.place = c->place};
-    if (part->followers[i].to != NULL && part->followers[i].to != c)
-        conn_close(part->followers[i].to); /* one ASK is older: it asks again */
-    part->followers[i].to = c;
-    part->followers[i].at = 0;
-    if (part->followers[i].had < f->a || i >= part->share->count)
-        part->followers[i].progress = node->now;
-    part->followers[i].had = f->a;
-    part_touch(part);
-}
-
-/* The replica whose log was the longest when they asked for the leader's, as a
-   place in the view; the leader, if that has as much. NODES_MAX: not all have
-   asked yet, or this node is not the leader. */
-static unsigned part_longest(const struct part *part) {
-    uint64_t most = part->log.last < part->log.left_out ? 0 : part->log.last;
-    unsigned place = node->me;
-
-    for (unsigned i = 1; i < part->share->count; i++) {
-        const struct follower *o = &part->followers[i];
-
-        if (o->to == NULL)
-            return NODES_MAX;
-        if (o->at == 0 && o->had > most) {
-            most = o->had;
-            place = o->place;
-        }
-    }
-    return place;
-}
-
-/* FROM: says where the other log is to be cut. If compaction has left out what
-   it may lack, it gets all. */
-static void follower_begin(struct part *part, struct follower *o) {
-    uint64_t cut;
-
-    o->at = log_offset(&part->log, o->had, &cut);
-    if (o->at == 0)
-        return;
-    if (part->log.left_out > cut) {
-        cut = 0;
-        o->at = LOG_HEAD;
-    }
-    part_send(part, o->to, FROM, cut, part->log.left_out, nothing);
-    o->had = part->log.last;
-    part->told = UINT64_MAX; /* it does not know either what is settled */
-}
-
-/* RECORD: sends what follows, little at a time: all else waits behind it. */
-static void follower_feed(struct part *part, struct follower *o) {
-    struct scan s = log_scan(&part->log, o->at);
-    struct record r;
-
-    while (o->at < part->log.size && conn_unsent(o->to) < READ_SIZE) {
-        if (!scan_next(&s, true, &r)) {
-            log_damaged(&part->log, s.at);
-            break;
-        }
-        part_send(part, o->to, RECORD, 0, 0, r.all);
-        o->at = s.at;
-    }
-    node->soon |= o->at < part->log.size; /* requests come before copies */
-}
-
-/* The leader has appended a record: it goes to all who have had the others. */
-static void part_spread(struct part *part, struct slice bytes) {
-    for (unsigned i = 1; i < part->count; i++) {
-        struct follower *o = &part->followers[i];
-
-        if (o->to == NULL || o->at != part->log.size - bytes.n ||
-            conn_unsent(o->to) > QUEUED_MAX)
-            continue;
-        o->at = part->log.size;
-        part_send(part, o->to, RECORD, 0, 0, bytes);
-    }
-}
-
-/* The one place that decides what is settled: what all replicas have, and
-   guests that count, which the next view makes replicas. An epoch opens when
-   that is the leader's whole log. Followers hear of it by SETTLED. */
-static void part_settle(struct part *part) {
-    struct log *log = &part->log;
-    uint64_t all = part_reach(part);
-
-    for (unsigned i = 1; i < part->count; i++)
-        if (i < part->share->count || part->followers[i].counts)
-            all = min(all, part->followers[i].has);
-    if (part->state == CLOSED && all == log->last)
-        part_enter(part, OPEN);
-    if (part->state == OPEN && all > log->settled)
-        log->settled = all;
-    if (part->state < OPEN || part->told == log->settled)
-        return;
-    part->told = log->settled;
-    for (unsigned i = 1; i < part->share->count; i++)
-        if (part->followers[i].at != 0)
-            part_send(part, part->followers[i].to, SETTLED, log->settled, 0,
-                      nothing);
-}
-
-/* HAVE: a node says up to where it has the log, and has it on its disk. Rule 5:
-   once a guest has all that is settled, and on its disk what there was when it
-   began, it counts. */
-static void part_acked(struct conn *c, const struct frame *f) {
-    struct part *part = &node->parts[f->partition];
-    const struct log *log = &part->log;
-
-    for (unsigned i = 1; i < part->count; i++) {
-        struct follower *o = &part->followers[i];
-
-        if (o->to != c || f->epoch != part->share->epoch)
-            continue;
-        o->progress = o->has < f->a ? node->now : o->progress;
-        o->has = f->a;
-        o->counts |= f->a >= (part->state == OPEN ? log->settled : log->last) &&
-                     f->b >= o->had;
-    }
-    part_touch(part);
-}
-
-/* Gives the log to all who need it, once it is known that no replica has more;
-   else the next view puts that one first. Guests that part_asked() has let in
-   do not wait for that: one may have to replace a replica that is gone. */
-static void part_give(struct part *part) {
-    bool all = part->state == OPEN || part_longest(part) == node->me;
-
-    part->opened |= all;
-    for (unsigned i = 1; i < part->count; i++) {
-        struct follower *o = &part->followers[i];
-        bool may = all || i >= part->share->count;
-
-        if (o->to == NULL)
-            continue;
-        if (may && o->at == 0 && now_ms() < node->now + BEAT_MS)
-            follower_begin(part, o); /* which has to read */
-        if (may && o->at != 0)
-            follower_feed(part, o);
-        if (!may || o->at == 0 || o->has >= part->log.last ||
-            (conn_unsent(o->to) > 2 * BLOCK &&
-             node->now < o->to->moved + LEASE_MS))
-            o->progress = node->now; /* it may wait behind other bytes */
-    }
-    if (all)
-        part_settle(part);
-}
-
-/* ---- What all others do. */
-
-/* Asks the leader for its log, and says how far it has come. Who has only a
-   part of a compacted log needs all of it, and so does a guest whose log is
-   bad. A replica keeps that: nobody else may have what can be read of it. */
-static void part_follow(struct part *part) {
-    struct conn *leader = node->peers[part->share->holders[0]].links[LOGS];
-    uint64_t has = part_reach(part), synced = part->log.synced;
-    bool replica = share_has(part->share, node->me);
-    bool bad = !replica && (part->log.failed || part->log.rotten);
-    bool all = bad || part->log.last < part->log.left_out;
-
-    if (bad && part->follows)
-        part->leader = NULL;
-    if (part->leader == NULL && leader != NULL && node->now >= part->ask_next) {
-        part->leader = leader;
-        part->follows = false;
-        part->said = UINT64_MAX;
-        part_send(part, leader, ASK, all ? 0 : part->log.last, 0, nothing);
-    }
-    if (part->leader != NULL && part->follows && part->said != has + synced &&
-        (replica || node->now >= node->slow_until)) {
-        part->said = has + synced;
-        part_send(part, part->leader, HAVE, has, synced, nothing);
-    }
-}
-
-/* Something has come from the leader. Who has no room for it asks again, until
-   replica_lost() takes it out. No record can be missing: the leader sends them
-   in order, from follower.at on, and after ASK none counts before FROM. */
-static void part_fed(struct conn *c, const struct frame *f) {
-    struct part *part = &node->parts[f->partition];
-    struct log *log = &part->log;
-    struct record r;
-
-    if (part->leader != c || f->epoch != part->share->epoch)
-        return; /* it was asked in another epoch, or over another connection */
-    part_touch(part);
-    if (f->type == LATER) {
-        part->leader = NULL;
-        part->ask_next = node->now + 5;
-    } else if (f->type == FROM) {
-        part->follows = log->last == f->a;
-        if (f->a == 0 || f->a < min(log->left_out, log->last)) {
-            part_drop(part, f->b);
-            part->ask_next = node->now + BEAT_MS; /* its disk may be bad */
-        }
-        if (log->last > f->a)
-            log_cut(log, f->a);
-        part->leader = part->follows ? c : NULL; /* it asks again */
-    } else if (!part->follows) {
-        return; /* of what it was sent before it asked again */
-    } else if (f->type == SETTLED) {
-        part_enter(part, OPEN);
-        log->settled = f->a;
-    } else if (!record_read(f->body, &r) || r.version <= log->last ||
-               log_append(log, &r, share_has(part->share, node->me)) != 0) {
-        part->leader = NULL; /* no room, or not newer: it asks again */
-        part->ask_next = node->now + BEAT_MS;
-    }
-}
-
-/* Looks at a partition: after anything has happened to it, and at each tick. */
-static void part_step(struct part *part) {
-    bool replica = share_has(part->share, node->me);
-
-    if (part->state == NONE || !part->log.loaded)
-        return;
-    if (part->state == OUT && leases_over(part->share))
-        part_enter(part, CLOSED);
-    node->soon |= replica && part->state < OPEN;
-    if (part->state == OUT)
-        return;
-    if (part_leads(part))
-        part_give(part);
-    else
-        part_follow(part);
-    if (node->always || (!replica && node->now > part->log.synced_at + TICK_MS))
-        log_sync(&part->log);
-}
-
-/* ---- Rule 7, compaction: each replica copies what still counts of its log to
- * a new file, in its order, some records a turn.
- *
- * What a newer record has replaced is left out, and so are deletions: a key
- * without any record is absent as well. But then a log does not tell any more
- * how things stood before. Up to where is remembered: who has less gets all of
- * it, follower_begin(), and so does who would have to cut its own to less. On
- * the whole that sends no more than was written, since as a rule only what is
- * half dead is compacted.
- *
- * Requests use the old file meanwhile. All they notice is that a turn in which
- * there is anything else to do copies ten records, too: compact_step().
- */
-
-/* Copies a record, or leaves it out. Copied are: what came after the end was
-   first reached; the last one, or its version would be given again; the newest
-   of each key; that of a large value whose pieces are still there, and what
-   replaced it, or nobody would know since when; the deletion of a key that was
-   copied, or its old value would be back. false: the disk refuses it. */
-static bool compact_record(struct part *part, const struct record *r) {
-    uint64_t hash[2];
-
-    log_hash(part->number, r->key, hash);
-    const struct entry *e = table_find(&part->log, hash);
-    const struct entry *old = table_find(&node->copy, hash);
-    bool counts = node->compacted_last != 0 || r->version == part->log.last ||
-                  (e != NULL && e->at == node->compacted_to) ||
-                  (r->kind == LARGE && upload_of(&part->log, r) != NULL) ||
-                  (old != NULL && (old->large || r->kind == DELETION));
-    return !counts ||
-           log_append(&node->copy, r, node->reserved > 3 * RECORD_MAX) == 0;
-}
-
-/* Whether all who get this log were sent what there is of it, and no replica is
-   away: it would need the whole log then. If it stays away it is soon none. A
-   guest whose disk is full is not waited for: the log may get so small that it
-   fits. */
-static bool followers_level(const struct part *part) {
-    for (unsigned i = 1; i < part->count; i++) {
-        const struct follower *o = &part->followers[i];
-        bool full = node->peers[o->place].flags & ALIVE_FULL;
-
-        if (o->at != 0 && o->at != part->log.size &&
-            (i < part->share->count || o->counts || !full))
-            return false;
-    }
-    return part_leads(part) ? part_answers(part) : part->state == OPEN;
-}
-
-/* Chooses a log that is more than half dead; if the disk is nearly full, a
-   ninth is enough. Those behind the last one come first, so that one that fails
-   stops no other. */
-static void compact_choose(void) {
-    bool tight = node->full || node->free < 2 * node->kept + 8 * RECORD_MAX;
-
-    for (unsigned i = 0; i < node->partitions && !node->compacting; i++) {
-        struct part *part = &node->parts[node->compact_at++ % node->partitions];
-        struct log *log = &part->log, *copy = &node->copy;
-        /* Less is worth it if nothing was written for a minute or two. */
-        uint64_t slack = tight || part->old == log->last ? 4096 : COMPACT_MIN;
-
-        if (log->failed || log->rotten || log->live > node->free ||
-            log->size < log->live + log->live / (tight ? 8 : 1) + slack ||
-            !followers_level(part))
-            continue;
-        log_init(copy, part->number, "new");
-        table_make(copy, log->slots); /* growing takes time */
-        node->compacting = part;
-        node->compacted_to = LOG_HEAD;
-        node->compacted_last = 0;
-        node->written = 0;
-    }
-}
-
-/* Copies some records: so many, or three times as much as was written since the
-   last ones, if that is more. Else logs could grow faster than they are
-   compacted. false: the disk is full, or has failed. */
-static bool compact_copy(struct part *part, int count) {
-    struct scan s = log_scan(&part->log, node->compacted_to);
-    uint64_t enough = s.at + COMPACT_MIN, due = s.at + 3 * node->written;
-    struct record r;
-
-    for (int i = 0;
-         s.at < s.end && (s.at < due || (i < count && s.at < enough));
-         i++, node->compacted_to = s.at) {
-        if (!scan_next(&s, true, &r))
-            log_damaged(&part->log, s.at);
-        if (part->log.rotten || !compact_record(part, &r))
-            return false;
-    }
-    node->written = 0;
     return true;
 }
 
-/* Gives the copy the place of the log. */
-static void compact_take(struct part *part) {
-    struct log *log = &part->log, *copy = &node->copy;
+/* ---- Starting an epoch. */
+
+static struct progress *leader_add_follower(struct partition *partition,
+                                            unsigned slot) {
+    struct leader *leader = &partition->leader;
+
+    struct progress *follower = &leader->followers[leader->follower_count++];
+    *follower = (struct progress){
+        .slot = slot,
+        .is_learner = !replica_set_contains(partition->replicas, slot),
+        .stalled_since = node->now};
+    return follower;
+}
+
+/* Forget the previous epoch, and start waiting to join the new one. */
+static void partition_begin_epoch(struct partition *partition) {
+    const struct replica_set *replicas = partition->replicas;
+
+    partition->leader = (struct leader){0};
+    partition->follower = (struct follower){0};
+    partition_set_state(partition, PARTITION_WAITING);
+    if (!partition_is_leader(partition))
+        return;
+    for (unsigned rank = 1; rank < replicas->count; rank++)
+        leader_add_follower(partition, replicas->slots[rank]);
+}
+
+/* Rules 4 and 8. Return true if no node can still use a lease from us to serve
+ * reads in an earlier epoch. A lease stops mattering when it expires, when its
+ * holder exits, or when its holder learns of the new epoch. */
+static bool partition_can_join_epoch(const struct partition *partition) {
+    uint64_t now = now_ms();
+
+    for (unsigned slot = 0; slot < NODES_MAX; slot++) {
+        const struct peer *peer = &node->peers[slot];
+        bool holds_lease =
+            !peer->has_exited && now <= peer->lease_granted_until;
+        bool knows_epoch = peer->view_number >= partition->replicas->epoch;
+
+        if (holds_lease && !knows_epoch)
+            return false;
+    }
+    return now >= node->untracked_leases_until;
+}
+
+/* Rule 1. Return the replica with the most up-to-date log, or NO_SLOT if that
+ * is unknown. Only the leader can know, and only after every replica has sent
+ * FETCH. The leader wins a tie. */
+static unsigned
+partition_most_up_to_date_replica(const struct partition *partition) {
+    const struct leader *leader = &partition->leader;
+    const struct log *log = &partition->log;
+    uint64_t best_version = log_is_partial_copy(log) ? 0 : log->last_version;
+    unsigned best_slot = node->my_slot;
+
+    if (!partition_is_leader(partition))
+        return NO_SLOT;
+    for (unsigned i = 0; i < leader->follower_count; i++) {
+        const struct progress *follower = &leader->followers[i];
+
+        if (follower->is_learner || follower->state == PROGRESS_STREAMING)
+            continue;
+        if (follower->state == PROGRESS_DISCONNECTED)
+            return NO_SLOT;
+        if (follower->fetch_version > best_version) {
+            best_version = follower->fetch_version;
+            best_slot = follower->slot;
+        }
+    }
+    return best_slot;
+}
+
+/* ---- The handshake and catching up.
+ *
+ * Suppose that the leader's log ends at version 9 and a follower's at 7. The
+ * leader's struct progress for that follower then changes as follows:
+ *
+ *   <- FETCH 7       HANDSHAKE, fetch_version = 7
+ *   -> TRUNCATE 7    STREAMING, catch_up_version = 9, next_offset = record 8
+ *   -> APPEND 8, 9   next_offset = the end of the log
+ *   <- ACK 9         match_version = 9, and is_caught_up once 9 is synced
+ */
+
+/* Return true if we are a learner and must replace our log. A replica keeps a
+ * broken log until it is evicted, because the readable part might be the only
+ * copy of some records. */
+static bool learner_log_is_broken(const struct partition *partition) {
+    const struct log *log = &partition->log;
+
+    if (partition_is_replica(partition))
+        return false;
+    return log->io_error != 0 || log->is_corrupt;
+}
+
+/* Begin the handshake. If our log is unusable, we ask for the whole log. */
+static void follower_send_fetch(struct partition *partition) {
+    struct follower *follower = &partition->follower;
+    unsigned leader_slot = partition->replicas->slots[0];
+    struct conn *link = node->peers[leader_slot].links[LINK_DATA];
+
+    if (link == NULL || node->now < follower->next_fetch_at)
+        return;
+    follower->state = FOLLOWER_HANDSHAKE;
+    follower->link = link;
+    follower->has_acked = false;
+
+    bool needs_resync = learner_log_is_broken(partition) ||
+                        log_is_partial_copy(&partition->log);
+    struct message message = partition_message(partition, MESSAGE_FETCH);
+    message.fetch.last_version = needs_resync ? 0 : partition->log.last_version;
+    message_send(link, &message);
+}
+
+/* Return true if we can accept this FETCH from the node in `slot` now. */
+static bool leader_can_accept_fetch(struct partition *partition, unsigned slot,
+                                    const struct message *message) {
+    if (message->epoch != partition->replicas->epoch)
+        return false;
+    if (!partition_is_leader(partition) ||
+        !partition_has_joined_epoch(partition))
+        return false;
+
+    /* A learner must not copy a log that might lack committed records. */
+    bool is_learner = !replica_set_contains(partition->replicas, slot);
+    if (is_learner && !partition->is_log_verified)
+        return false;
+
+    const struct progress *follower =
+        leader_find_follower(&partition->leader, slot);
+    if (follower == NULL)
+        return partition->leader.follower_count < FOLLOWERS_MAX;
+
+    /* A follower that has caught up must not discard its log in this epoch. A
+     * view that promotes it may already be on its way, and the next epoch may
+     * then depend on that log. */
+    bool has_regressed = message->fetch.last_version < follower->match_version;
+    return !(follower->is_caught_up && has_regressed);
+}
+
+/* Register a follower's request for the log. leader_step() answers it. */
+static void handle_fetch(struct conn *link, const struct message *message) {
+    struct partition *partition = &node->partitions[message->partition_id];
+    unsigned slot = link->remote.slot;
+    uint64_t version = message->fetch.last_version;
+
+    if (!leader_can_accept_fetch(partition, slot, message)) {
+        struct message retry = partition_message(partition, MESSAGE_RETRY);
+
+        retry.epoch = message->epoch; /* The sender would ignore any other. */
+        message_send(link, &retry);
+        return;
+    }
+    struct progress *follower = leader_find_follower(&partition->leader, slot);
+    if (follower == NULL)
+        follower = leader_add_follower(partition, slot);
+
+    /* With a FETCH on each of two links, we cannot tell which one is newer.
+     * Closing the other link makes the follower send FETCH again if needed. */
+    if (follower->link != NULL && follower->link != link)
+        conn_close(follower->link);
+
+    /* A replica that keeps sending FETCH without advancing is stalled. */
+    bool has_advanced =
+        version > max(follower->fetch_version, follower->catch_up_version);
+    if (has_advanced || follower->is_learner)
+        follower->stalled_since = node->now;
+    follower->state = PROGRESS_HANDSHAKE;
+    follower->link = link;
+    follower->fetch_version = version;
+    partition_schedule(partition);
+}
+
+/* Answer a FETCH with TRUNCATE. We name our newest record that is not newer
+ * than the follower's last one, and will send everything that comes after
+ * it. */
+static void leader_start_stream(struct partition *partition,
+                                struct progress *follower) {
+    struct log *log = &partition->log;
+    struct log_position start;
+
+    if (!log_seek(log, follower->fetch_version, &start))
+        return;
+
+    /* Rule 7: a follower that is behind the horizon gets a full resync. */
+    if (start.version < log->compaction_horizon)
+        start = (struct log_position){.version = 0, .offset = LOG_HEADER_SIZE};
+    follower->state = PROGRESS_STREAMING;
+    follower->next_offset = start.offset;
+    follower->catch_up_version = log->last_version;
+    partition->leader.is_commit_announced = false; /* It needs COMMIT too. */
+
+    struct message message = partition_message(partition, MESSAGE_TRUNCATE);
+    message.truncate.version = start.version;
+    message.truncate.compaction_horizon = log->compaction_horizon;
+    message_send(follower->link, &message);
+}
+
+/* Delete a partition's log file and start over with an empty log. */
+static void partition_discard_log(struct partition *partition) {
+    unlink(partition->log.name);
+    log_close(&partition->log);
+    log_init(&partition->log, partition->id, "log");
+    partition->is_log_verified = false;
+}
+
+/* Discard our log in order to receive all of the leader's. The copy inherits
+ * the leader's horizon, since it will lack the same records. */
+static void follower_start_resync(struct partition *partition,
+                                  uint64_t leader_horizon) {
+    partition_discard_log(partition);
+    partition->log.compaction_horizon = leader_horizon;
+    partition->follower.next_fetch_at = node->now + FETCH_BACKOFF_MS;
+}
+
+/* Remove the records that the leader does not have. The handshake is complete
+ * if our log already ended at the given version; otherwise it is repeated. */
+static void handle_truncate(struct partition *partition,
+                            const struct message *message) {
+    struct follower *follower = &partition->follower;
+    struct log *log = &partition->log;
+    uint64_t version = message->truncate.version;
+    bool logs_match = log->last_version == version;
+    bool has_extra_records = log->last_version > version;
+
+    /* Rule 7: we cannot go back to a point before our own horizon. */
+    bool crosses_horizon =
+        has_extra_records && version < log->compaction_horizon;
+    if (version == 0 || crosses_horizon)
+        follower_start_resync(partition, message->truncate.compaction_horizon);
+    else if (has_extra_records)
+        log_start_truncate(log, version);
+
+    if (logs_match)
+        follower->state = FOLLOWER_STREAMING;
+    else
+        follower_disconnect(follower, follower->next_fetch_at);
+}
+
+/* Send a follower that is behind its next few records from disk. We queue only
+ * a little at a time, because requests share the link. */
+static void leader_send_backlog(struct partition *partition,
+                                struct progress *follower) {
+    struct log *log = &partition->log;
+    struct scan scan =
+        scan_begin(log, follower->next_offset, &node->read_buffer);
+    struct record record;
+
+    while (follower->next_offset < log->size &&
+           conn_unsent_bytes(follower->link) < BACKLOG_WINDOW) {
+        if (!scan_next(&scan, WHOLE_RECORD, &record)) {
+            log_mark_corrupt(log, scan.offset);
+            break;
+        }
+        leader_send_append(partition, follower, record.encoded);
+    }
+    if (follower->next_offset < log->size)
+        node->loop.wants_fast_tick = true;
+}
+
+/* ---- Driving a partition from the event loop. */
+
+/* Return true if a follower should be making progress, and is to be evicted if
+ * it makes none. We expect nothing while its link is congested but still
+ * moving, because our records may be queued behind other data. */
+static bool leader_expects_ack(const struct partition *partition,
+                               const struct progress *follower) {
+    const struct conn *link = follower->link;
+    bool is_behind = follower->match_version < partition->log.last_version;
+    bool is_congested = conn_unsent_bytes(link) > CONGESTED_BYTES &&
+                        node->now < link->last_io_at + CONGESTED_IDLE_MS;
+
+    return follower->state == PROGRESS_STREAMING && is_behind && !is_congested;
+}
+
+/* Bring the followers up to date and commit what they have.
+ *
+ * Replicas get our log only once we know that it is the most up to date. If it
+ * is not, the next view changes the leader. Learners that we have accepted do
+ * not wait for this, because one of them may have to replace the very replica
+ * that we are waiting to hear from. */
+static void leader_step(struct partition *partition) {
+    struct leader *leader = &partition->leader;
+    bool has_best_log =
+        partition_is_active(partition) ||
+        partition_most_up_to_date_replica(partition) == node->my_slot;
+
+    if (has_best_log)
+        partition->is_log_verified = true;
+    for (unsigned i = 0; i < leader->follower_count; i++) {
+        struct progress *follower = &leader->followers[i];
+        bool may_send = has_best_log || follower->is_learner;
+
+        if (follower->state == PROGRESS_DISCONNECTED)
+            continue;
+
+        /* A handshake reads from disk, so too many would delay heartbeats. */
+        if (may_send && follower->state == PROGRESS_HANDSHAKE &&
+            now_ms() < node->now + HANDSHAKE_BUDGET_MS)
+            leader_start_stream(partition, follower);
+        if (may_send && follower->state == PROGRESS_STREAMING)
+            leader_send_backlog(partition, follower);
+        if (!may_send || !leader_expects_ack(partition, follower))
+            follower->stalled_since = node->now;
+    }
+    if (has_best_log)
+        leader_advance_commit(partition);
+}
+
+static void follower_step(struct partition *partition) {
+    struct follower *follower = &partition->follower;
+
+    if (follower->state == FOLLOWER_STREAMING &&
+        learner_log_is_broken(partition))
+        follower_disconnect(follower, follower->next_fetch_at);
+    switch (follower->state) {
+    case FOLLOWER_DISCONNECTED:
+        follower_send_fetch(partition);
+        break;
+    case FOLLOWER_HANDSHAKE:
+        break;
+    case FOLLOWER_STREAMING:
+        follower_send_ack(partition);
+        break;
+    }
+}
+
+/* Do whatever is due for a partition. This runs on every tick, and after every
+ * call of partition_schedule(). */
+static void partition_step(struct partition *partition) {
+    struct log *log = &partition->log;
+    bool is_replica = partition_is_replica(partition);
+
+    if (partition->state == PARTITION_UNASSIGNED || !log->is_indexed)
+        return;
+    if (partition->state == PARTITION_WAITING &&
+        partition_can_join_epoch(partition))
+        partition_set_state(partition, PARTITION_RECOVERING);
+    if (is_replica && !partition_is_active(partition))
+        node->loop.wants_fast_tick = true; /* Requests may be waiting. */
+    if (partition->state == PARTITION_WAITING)
+        return;
+
+    if (partition_is_leader(partition))
+        leader_step(partition);
+    else
+        follower_step(partition);
+
+    /* Learners sync often because their promotion depends on it (rule 5). */
+    bool is_learner_sync_due =
+        !is_replica && node->now > log->job_started_at + LEARNER_SYNC_MS;
+    if (node->sync_always || is_learner_sync_due)
+        log_start_sync(log);
+}
+
+/* Dispatch a message from a leader, unless it belongs to another epoch or
+ * arrived on a link other than the one that carried our FETCH. */
+static void handle_leader_message(struct conn *link,
+                                  const struct message *message) {
+    struct partition *partition = &node->partitions[message->partition_id];
+
+    if (link != partition->follower.link ||
+        message->epoch != partition->replicas->epoch)
+        return;
+    partition_schedule(partition);
+    switch (message->type) {
+    case MESSAGE_RETRY:
+        follower_disconnect(&partition->follower, node->now + FETCH_RETRY_MS);
+        break;
+    case MESSAGE_TRUNCATE:
+        handle_truncate(partition, message);
+        break;
+    case MESSAGE_COMMIT:
+        handle_commit(partition, message);
+        break;
+    default:
+        handle_append(partition, message);
+        break;
+    }
+}
+
+/* Drop all references to a link that is being freed. The epoch continues, and
+ * the follower repeats the handshake on a new link. */
+static void partition_forget_link(struct partition *partition,
+                                  const struct conn *link) {
+    struct leader *leader = &partition->leader;
+
+    if (partition->follower.link == link)
+        follower_disconnect(&partition->follower,
+                            partition->follower.next_fetch_at);
+    for (unsigned i = 0; i < leader->follower_count; i++) {
+        struct progress *follower = &leader->followers[i];
+
+        if (follower->link == link) {
+            follower->state = PROGRESS_DISCONNECTED;
+            follower->link = NULL;
+        }
+    }
+    partition_schedule(partition);
+}
+
+/* ---------------------------------------------------------------- Compaction
+ *
+ * Each replica compacts its own log, independently of the others. Requests use
+ * the old file until the last step:
+ *
+ *   1. Choose a log that is at least half garbage (compaction_start_next()).
+ *   2. Copy its live records to a new file, a few in each iteration of the
+ *      event loop (compaction_copy_batch()).
+ *   3. On reaching the end of the log, record its last version as the copy's
+ *      horizon. From then on, copy every new record.
+ *   4. Once the copy is durable and the horizon is committed, rename the copy
+ *      over the log (compaction_install()).
+ *
+ * Compaction drops overwritten records. It also drops tombstones, since a key
+ * without a record is absent anyway. The log therefore loses its history up to
+ * the horizon, and a follower that needs that history gets a full resync (rule
+ * 7). This is affordable: the log was half garbage, so the resync is no larger
+ * than the writes that made it necessary.
+ */
+
+#define COMPACT_EAGER_MIN_BYTES (4 * KIB) /* For an idle log or a full disk. */
+#define COMPACT_BATCH_BYTES     COMPACT_MIN_BYTES
+#define COMPACT_PACE            3 /* Bytes to scan for every byte appended. */
+#define NEARLY_FULL_MARGIN      (8 * RECORD_MAX)
+#define RESERVE_FOR_DELETES     (3 * RECORD_MAX)
+
+/* This is defined in "Large values". */
+static bool uploads_need_record(const struct log *log,
+                                const struct record *record,
+                                const struct index_entry *copied);
+
+/* Return true if compacting now would not force a follower into a full resync.
+ * We do not wait for a learner whose disk is full, because the compacted log
+ * may be small enough to fit there. */
+static bool partition_can_compact(const struct partition *partition) {
+    const struct leader *leader = &partition->leader;
+
+    if (!partition_is_leader(partition))
+        return partition_is_active(partition);
+    for (unsigned i = 0; i < leader->follower_count; i++) {
+        const struct progress *follower = &leader->followers[i];
+        bool is_disk_full = node->peers[follower->slot].report.is_disk_full;
+        bool has_backlog = follower->state == PROGRESS_STREAMING &&
+                           follower->next_offset != partition->log.size;
+
+        if (has_backlog && (leader_must_wait_for(follower) || !is_disk_full))
+            return false;
+    }
+    /* Holding every lease proves that every replica is reachable. */
+    return partition_can_serve_reads(partition);
+}
+
+/* Return true if a log has enough garbage to be worth compacting. Normally that
+ * means as much garbage as live data. On a nearly full disk, an eighth as much
+ * will do. */
+static bool partition_needs_compaction(const struct partition *partition) {
+    const struct disk_state *disk = &node->disk;
+    const struct log *log = &partition->log;
+    uint64_t live_bytes = log->index.live_bytes;
+    uint64_t garbage_bytes = log->size - live_bytes;
+    bool is_idle = partition->old_version == log->last_version;
+    bool is_space_short =
+        disk->is_full ||
+        disk->free_bytes < 2 * disk->headroom_bytes + NEARLY_FULL_MARGIN;
+
+    if (is_space_short)
+        return garbage_bytes >= live_bytes / 8 + COMPACT_EAGER_MIN_BYTES;
+    if (is_idle)
+        return garbage_bytes >= live_bytes + COMPACT_EAGER_MIN_BYTES;
+    return garbage_bytes >= live_bytes + COMPACT_MIN_BYTES;
+}
+
+static void compaction_start(struct compaction *compaction,
+                             struct partition *partition) {
+    compaction->partition = partition;
+    compaction->offset = LOG_HEADER_SIZE;
+    compaction->has_reached_end = false;
+    compaction->appended_bytes = 0;
+    log_init(&compaction->copy, partition->id, "new");
+    index_resize(&compaction->copy.index, partition->log.index.home_count);
+}
+
+/* Step 1. Start a compaction if none is running and some log needs one. The
+ * search is round-robin, so a log that keeps failing cannot starve the
+ * others. */
+static void compaction_start_next(struct compaction *compaction) {
+    if (compaction->partition != NULL)
+        return;
+    for (unsigned i = 0; i < node->partition_count; i++) {
+        unsigned id = compaction->next_candidate++ % node->partition_count;
+        struct partition *partition = &node->partitions[id];
+        const struct log *log = &partition->log;
+
+        if (log->io_error != 0 || log->is_corrupt)
+            continue;
+        if (log->index.live_bytes > node->disk.free_bytes)
+            continue; /* The copy would not fit. */
+        if (partition_needs_compaction(partition) &&
+            partition_can_compact(partition)) {
+            compaction_start(compaction, partition);
+            return;
+        }
+    }
+}
+
+/* Return true if the record at compaction->offset belongs in the copy. */
+static bool compaction_must_keep(const struct compaction *compaction,
+                                 const struct record *record) {
+    const struct log *log = &compaction->partition->log;
+
+    /* Everything beyond the horizon is kept. */
+    if (compaction->has_reached_end)
+        return true;
+
+    /* Without the last record, its version could be assigned again. */
+    if (record->version == log->last_version)
+        return true;
+
+    /* The newest record of a key is live. */
+    struct hash hash = index_hash(log->partition_id, record->key);
+    const struct index_entry *newest = index_find(&log->index, hash);
+    if (newest != NULL && newest->offset == compaction->offset)
+        return true;
+
+    /* A key may be deleted after we have copied its value. Dropping that
+     * tombstone would bring the value back. */
+    const struct index_entry *copied =
+        index_find(&compaction->copy.index, hash);
+    if (copied != NULL && record->kind == RECORD_TOMBSTONE)
+        return true;
+    return uploads_need_record(log, record, copied);
+}
+
+/* Step 2. Scan up to `max_records` records or COMPACT_BATCH_BYTES, and copy
+ * those that must be kept. We exceed both limits if that is what it takes to
+ * outpace incoming writes. Return false if reading or writing fails. */
+static bool compaction_copy_batch(struct compaction *compaction,
+                                  int max_records) {
+    struct log *log = &compaction->partition->log;
+    struct scan scan = scan_begin(log, compaction->offset, &node->read_buffer);
+    uint64_t batch_end = scan.offset + COMPACT_BATCH_BYTES;
+    uint64_t pace_end = scan.offset + COMPACT_PACE * compaction->appended_bytes;
+    struct record record;
+
+    for (int records = 0; scan.offset < scan.end; records++) {
+        bool is_batch_full = records >= max_records || scan.offset >= batch_end;
+        bool has_spare_reserve = node->disk.reserve_bytes > RESERVE_FOR_DELETES;
+        enum reserve_policy policy =
+            has_spare_reserve ? USE_RESERVE : KEEP_RESERVE;
+
+        if (is_batch_full && scan.offset >= pace_end)
+            break;
+        if (!scan_next(&scan, WHOLE_RECORD, &record))
+            log_mark_corrupt(log, scan.offset);
+        if (log->is_corrupt)
+            return false;
+        if (compaction_must_keep(compaction, &record) &&
+            log_append(&compaction->copy, &record, policy) != 0)
+            return false;
+        compaction->offset = scan.offset;
+    }
+    compaction->appended_bytes = 0;
+    return true;
+}
+
+/* Return true if the copy may replace the log. Everything up to the horizon
+ * must be committed, since we could not truncate it later, and the copy must be
+ * at least as durable as the log. */
+static bool compaction_can_install(const struct compaction *compaction) {
+    const struct log *log = &compaction->partition->log;
+    const struct log *copy = &compaction->copy;
+
+    return log->commit_version >= copy->compaction_horizon &&
+           copy->synced_version >= copy->compaction_horizon &&
+           copy->synced_version >= log->synced_version;
+}
+
+/* Point the leader's streams at a new log file. Offsets into the old file are
+ * meaningless there, except for its end, so a follower that has a backlog gets
+ * another TRUNCATE. */
+static void leader_move_streams(struct leader *leader, uint64_t old_size,
+                                uint64_t new_size) {
+    for (unsigned i = 0; i < leader->follower_count; i++) {
+        struct progress *follower = &leader->followers[i];
+
+        if (follower->state != PROGRESS_STREAMING)
+            continue;
+        if (follower->next_offset == old_size) {
+            follower->next_offset = new_size;
+        } else {
+            follower->state = PROGRESS_HANDSHAKE;
+            follower->fetch_version = follower->catch_up_version;
+        }
+    }
+}
+
+/* Step 4. Replace the log with the copy. If the rename fails, nothing
+ * changes. */
+static void compaction_install(struct compaction *compaction) {
+    struct partition *partition = compaction->partition;
+    struct log *log = &partition->log;
+    struct log *copy = &compaction->copy;
 
     if (rename(copy->name, log->name) != 0)
         return;
-    node->free += log->size - copy->size; /* from now on */
-    copy->settled = log->settled;
-    copy->fresh = true; /* until that is synced the old file may come back */
-    copy->synced = min(copy->synced, log->synced);
+    node->disk.free_bytes += log->size - copy->size;
     memcpy(copy->name, log->name, sizeof copy->name);
-    for (unsigned i = 1; i < part->count; i++) /* 0: it has to begin anew */
-        part->followers[i].at =
-            part->followers[i].at == log->size ? copy->size : 0;
+    copy->commit_version = log->commit_version;
+
+    /* Until the directory is synced, a crash can bring the old file back. */
+    copy->is_name_unsynced = true;
+    copy->synced_version = min(copy->synced_version, log->synced_version);
+
+    leader_move_streams(&partition->leader, log->size, copy->size);
     log_close(log);
     *log = *copy;
     *copy = (struct log){.fd = -1};
-    part_touch(part);
+    partition_schedule(partition);
 }
 
-/* Goes on with a compaction. What comes after the end was first reached is
-   copied as it is. The copy takes the log's place once all before that end is
-   settled, and the copy is on the disk as far as the log is. It is given up if
-   the log was cut or dropped, a replica is away or behind at the end, or the
-   disk takes no more. */
-static void compact_step(int count) {
-    struct part *part = node->compacting;
-    struct log *log = &part->log, *copy = &node->copy;
-    bool fine = !copy->failed && log->serial < copy->serial &&
-                (node->compacted_last == 0 || followers_level(part)) &&
-                compact_copy(part, count);
-
-    node->soon |= fine && node->compacted_to < log->size;
-    if (fine && node->compacted_to < log->size)
-        return;
-    if (fine && node->compacted_last == 0) {
-        node->compacted_last = copy->left_out = log->last;
-        copy->failed = log_head_write(copy);
-    }
-    if (fine && (min(copy->synced, log->settled) < node->compacted_last ||
-                 copy->synced < log->synced)) {
-        log_sync(copy);
-        return;
-    }
-    if (fine)
-        compact_take(part);
-    unlink(copy->name);
-    log_close(copy);
-    node->compacting = NULL;
-    if (fine)
-        compact_choose();
+/* End the compaction, and delete the copy unless it was installed. */
+static void compaction_end(struct compaction *compaction) {
+    unlink(compaction->copy.name);
+    log_close(&compaction->copy);
+    compaction->partition = NULL;
 }
 
-/* ------------------------------------------------------------- The next view
+static bool compaction_must_abort(const struct compaction *compaction) {
+    const struct partition *partition = compaction->partition;
+    const struct log *copy = &compaction->copy;
+
+    if (copy->io_error != 0)
+        return true;
+
+    /* The log has been truncated or discarded since we started. */
+    if (partition->log.generation >= copy->generation)
+        return true;
+    return compaction->has_reached_end && !partition_can_compact(partition);
+}
+
+/* Advance the running compaction by one batch of records. */
+static void compaction_step(struct compaction *compaction, int max_records) {
+    const struct log *log = &compaction->partition->log;
+    struct log *copy = &compaction->copy;
+
+    if (compaction_must_abort(compaction) ||
+        !compaction_copy_batch(compaction, max_records)) {
+        compaction_end(compaction);
+        return;
+    }
+    if (compaction->offset < log->size) {
+        node->loop.wants_fast_tick = true;
+        return;
+    }
+    /* Step 3. */
+    if (!compaction->has_reached_end) {
+        compaction->has_reached_end = true;
+        copy->compaction_horizon = log->last_version;
+        copy->io_error = log_write_header(copy);
+    }
+    if (!compaction_can_install(compaction)) {
+        log_start_sync(copy);
+        return;
+    }
+    compaction_install(compaction);
+    compaction_end(compaction);
+    compaction_start_next(compaction);
+}
+
+/* ----------------------------------------------------------- Reconfiguration
  *
- * Rule 6. What the next view should say is worked out anew each time from what
- * is so now. If that differs from what the view says, it is put into etcd,
- * unless somebody else was faster, and then it is worked out again. Of a
- * partition the first replica that is not silent decides, and each other one
- * only about itself: guests that count come in, whoever is lost or one too many
- * goes out, and the rest is put in order. Any change is a new epoch. With fewer
- * than a majority well nobody goes out, and requests are refused until one is
- * back. Who hung and was taken out, or has lost its disk, comes back as a
- * guest.
+ * The cluster has no coordinator. On every tick, each node works out from
+ * scratch what the next view should be. If the result differs from the current
+ * view, the node proposes it to etcd with a compare-and-swap. If another node
+ * was faster, this node adopts the winner's view and plans again, so there is
+ * never a half-finished change to resume or undo.
  *
- * For example, a partition has the replicas A B C, the ring wants A B C, and C
- * dies. Each line is a view, and what share_next() finds at the node that makes
- * it:
+ * The plan for a partition has four steps:
  *
- *     A B C   all is well
- *     A B     A decides, since it is first: C is silent, and two of three are
- *             well without it
- *     B A     A dies, too. B decides now, and puts itself first; but nobody
- *             goes out, since only one would be left, and requests are refused
- *     B A     A has started again: the same, in a new epoch, next_enter()
- *     B A C   C is back, and as a guest it has got the log: it counts
- *     A B C   all is well, and stands as the ring wants it
+ *   1. Promote the learners that have caught up.
+ *   2. Evict failed replicas, provided that a healthy majority remains.
+ *   3. Sort the replicas, which determines the leader.
+ *   4. Drop surplus replicas, once those that the ring assigns are in place.
+ *
+ * The first reachable replica manages the partition, and any other replica may
+ * only evict itself (rule 6). An evicted node comes back as a learner. Every
+ * change begins a new epoch.
+ *
+ * For example, the ring assigns a partition to A, B and C. Each line is a view:
+ *
+ *   A B C   All replicas are healthy.
+ *   A B     C has crashed. A evicts it, since two of three are a majority.
+ *   B A     A has crashed too. B takes over, but cannot evict A without losing
+ *           the majority, so the partition is unavailable.
+ *   B A     A has restarted, which begins a new epoch. Requests are served.
+ *   B A C   C has returned and caught up as a learner, and B promotes it.
+ *   A B C   After a quiet half second, B restores the ring's order.
+ *
+ * Adding or decommissioning a node needs no further mechanism. It changes the
+ * members and thus the ring's assignment. Newly assigned nodes become learners,
+ * and the same four steps move the partitions to them.
  */
 
-/* Whether a replica would stop all writes, not just slow them: it is silent or
-   stuck, or its disk is, or it needs the whole log. If the leader has found
-   damage, it may be that which has others stuck. */
-static bool replica_lost(const struct part *part, unsigned place) {
-    const struct log *log = &part->log;
-    unsigned i = 0;
+#define PROMOTE_BATCH_MS   200  /* Lets one view promote many learners. */
+#define FOLLOWER_STALL_MS  2000 /* A replica that stalls longer is evicted. */
+#define DEMOTE_DELAY_MS    1000 /* See replica_is_demoted(). */
+#define REBALANCE_DELAY_MS 500  /* The quiet time before we follow the ring. */
+#define COUNTER_LIMIT      (UINT32_MAX / 2) /* Records before a new epoch. */
+#define FIRST_VIEW_RANGE   4096             /* See plan_first_view(). */
 
-    if (place == node->me)
-        return log->failed || log->rotten ||
-               (log->loaded && log->last < log->left_out) ||
-               (node->always &&
-                (node->now < node->slow_until ||
-                 (log->syncing && node->now > log->synced_at + STUCK_MS)));
-    while (i < part->count && part->followers[i].place != place)
-        i++;
-    return peer_silent(place) ||
-           (part_leads(part) && part->state >= CLOSED && !log->rotten &&
-            node->now > part->followers[i].progress + STUCK_MS);
+/* ---- Planning the replica set of one partition. */
+
+/* Return a majority of the replication factor. It is at least two, because with
+ * a majority of one, plan_promotions() could never add a replica. */
+static unsigned cluster_majority(void) {
+    return (unsigned)max(node->cluster.replication_factor, 2) / 2 + 1;
 }
 
-/* Whether all has been well for a while with a partition that this node leads:
-   then it may go to whom the ring wants. */
-static bool part_rests(const struct part *part) {
-    return part_leads(part) && part->state == OPEN &&
-           node->now > part->since + LEASE_MS / 2;
+/* Rule 6. Return true if we are the partition's first reachable replica. */
+static bool partition_is_managed_here(const struct partition *partition) {
+    const struct replica_set *replicas = partition->replicas;
+
+    for (unsigned rank = 0; rank < replicas->count; rank++)
+        if (!peer_is_unreachable(replicas->slots[rank]))
+            return replicas->slots[rank] == node->my_slot;
+    return false;
 }
 
-/* Where a replica should stand, the lowest first:
- *
- *   0                  it has the longest log, as the leader knows
- *   1...               it stays where it was
- *   the ring's rank    once all has been well for a while
- *   ...+ HOLDERS_MAX   it is about to stop, or has found damage
- *   2 * HOLDERS_MAX    it is silent, and guests need a leader that lives. But
- *                      only a second after the last change, or two nodes that
- *                      do not hear each other would take turns for ever
- */
-static unsigned replica_order(const struct part *part, unsigned place) {
-    unsigned rank = share_rank(part->share, place);
-    bool yields = node->peers[place].flags & ALIVE_YIELDS;
-
-    if (peer_silent(place) && node->now > part->since + LEASE_MS)
-        return 2 * HOLDERS_MAX + rank;
-    if (part_rests(part))
-        return ring_rank(part->number, place) + (yields ? HOLDERS_MAX : 0);
-    return part_longest(part) == place ? 0 : rank + 1;
+/* Return true if we lead the partition and it has been active for a while. */
+static bool partition_can_rebalance(const struct partition *partition) {
+    return partition_is_leader(partition) && partition_is_active(partition) &&
+           node->now > partition->state_since + REBALANCE_DELAY_MS;
 }
 
-/* Puts the replicas in their order. */
-static void share_sort(const struct part *part, struct share *share) {
-    uint8_t *h = share->holders;
+/* Step 1. Add the learners that have caught up. Return true if there are any,
+ * even if none could be added: commits wait for them (rule 5), and only a new
+ * epoch ends that obligation. */
+static bool plan_promotions(const struct partition *partition,
+                            struct replica_set *next) {
+    const struct leader *leader = &partition->leader;
+    bool has_candidates = false;
 
-    for (unsigned i = 1; i < share->count; i++) {
-        uint8_t place = h[i];
-        unsigned k = i, order = replica_order(part, place);
+    /* We add fewer learners than make a majority. Every majority of the new set
+     * then includes an old replica, which knows what leases it has granted. */
+    unsigned max_count = partition->replicas->count + cluster_majority() - 1;
 
-        for (; k > 0 && order < replica_order(part, h[k - 1]); k--)
-            h[k] = h[k - 1];
-        h[k] = place;
-    }
-}
+    if (node->now <= node->planner.promote_after)
+        return false;
+    for (unsigned i = 0; i < leader->follower_count; i++) {
+        const struct progress *follower = &leader->followers[i];
 
-/* All replicas were given up by force: who has an older log begins with that;
-   if nobody has one, who should lead does, a little later. */
-static void share_lost(const struct part *part, struct share *next) {
-    for (unsigned i = 0; i < next->count; i++)
-        if (node->view->members[next->holders[i]].status != FORCED ||
-            !peer_silent(next->holders[i]))
-            return;
-    if (part->log.last > 0 || (ring_rank(part->number, node->me) == 0 &&
-                               node->now >= node->etcd_next))
-        *next = (struct share){node->next->number, 1, {(uint8_t)node->me}};
-}
-
-/* Works out which replicas a partition should have next: those that it has, and
-   the guests that count, without whoever is lost or one too many, in order. */
-static void share_next(const struct part *part, struct share *next) {
-    const struct share *share = part->share;
-    /* With -replicas 1 it is two as well, or no other could take over. */
-    const uint64_t majority = max(node->view->cluster.replicas, 2) / 2 + 1;
-    unsigned first = 0;
-    /* A new epoch begins before the count of versions runs out. */
-    bool anew = part->log.last > (share->epoch << 32 | UINT32_MAX / 2);
-
-    if (!share_has(share, node->me))
-        share_lost(part, next);
-    if (!share_has(share, node->me) || node->now < node->enter_at)
-        return; /* who has just started does not know yet who lives */
-    while (peer_silent(share->holders[first]))
-        first++;
-    /* Guests that count come in. */
-    for (unsigned i = share->count; i < part->count; i++) {
-        const struct follower *o = &part->followers[i];
-
-        if (!o->counts || node->now <= node->etcd_heard + BEAT_MS)
-            continue; /* soon after the last view: one is to take in many */
-        anew = true;
-        /* It may be another process there by now. And so few come in that each
-           majority has an old replica: one that knows which leases it gave, and
-           enters only when they are over. */
-        if (o->to != NULL && !o->to->dead &&
-            ring_wants(part->number, o->place) &&
-            next->count < share->count + majority - 1)
-            next->holders[next->count++] = (uint8_t)o->place;
-    }
-    const bool decides = share->holders[first] == node->me;
-    /* Who is lost goes out, but not if fewer than a majority are well. By force
-       others go all the same, and this node if there is one that is well. */
-    unsigned well = 0;
-    for (unsigned i = 0; i < next->count; i++)
-        well += !replica_lost(part, next->holders[i]);
-    for (unsigned i = next->count; i-- > 0;) {
-        uint8_t *at = next->holders + i;
-        bool forced = node->view->members[*at].status == FORCED;
-
-        if ((decides || *at == node->me) && replica_lost(part, *at) &&
-            (well >= majority || (forced && (well > 0 || *at != node->me))))
-            memmove(at, at + 1, --next->count - i);
-    }
-    if (decides)
-        share_sort(part, next);
-    /* Once those that the ring wants stand in front, the others go. */
-    if (part_rests(part) && next->holders[0] == node->me && node->copies > 0 &&
-        next->count > node->copies && /* sorted: if the last is, all are */
-        ring_wants(part->number, next->holders[node->copies - 1]))
-        next->count = (uint8_t)node->copies;
-    if (anew || memcmp(next, share, sizeof *next) != 0)
-        next->epoch = node->next->number;
-}
-
-/* Whether this node has all that it should have. */
-static bool node_whole(void) {
-    for (unsigned i = 0; i < node->partitions; i++)
-        if (ring_wants(i, node->me) &&
-            (node->parts[i].state < OPEN ||
-             !share_has(&node->view->shares[i], node->me)))
-            return false;
-    return true;
-}
-
-/* Takes this process into a view. It gets the place of the one that had its
-   directory before, and each partition that this place has begins a new epoch:
-   so no process takes part in one that is older than itself. If the one before
-   answers, this one ends: the directory was copied. If it lives and cannot be
-   heard, it ends when it gets this view: node_leave(). Who had the name is to
-   leave, if it is silent. false: not yet, since it is not known who lives. */
-static bool next_enter(struct view *next) {
-    unsigned place = view_place(next, 0);
-
-    for (unsigned i = 0; i < NODES_MAX; i++) {
-        struct member *m = &next->members[i];
-        bool same = m->id == node->self.id;
-
-        if (m->id == 0 || (!same && (strcmp(m->name, node->self.name) != 0 ||
-                                     m->status >= LEAVING)))
+        if (!follower->is_learner || !follower->is_caught_up)
             continue;
-        if (!peer_silent(i) && node->peers[i].view == 0)
-            return false;
-        if (!peer_silent(i))
-            give_up(1, "%s, a live node at %s:%u, has %s", m->name, m->host,
-                    m->port,
-                    same ? "a copy of this directory: use an empty -dataPath"
-                         : "this -name: use another");
-        if (same)
-            place = i;
-        else
-            m->status = LEAVING;
+        has_candidates = true;
+
+        /* Without its link, the slot might belong to another process by now. */
+        if (follower->link == NULL || follower->link->is_dead)
+            continue;
+        if (ring_assigns(partition->id, follower->slot) &&
+            next->count < max_count)
+            next->slots[next->count++] = (uint8_t)follower->slot;
     }
-    if (place == NODES_MAX)
-        give_up(1, "the cluster has %d nodes, and no more fit", NODES_MAX);
-    if (next->members[place].id != 0)
-        node->self.status = next->members[place].status;
-    next->members[place] = node->self;
-    for (unsigned i = 0; i < next->cluster.partitions; i++)
-        if (share_has(&next->shares[i], place))
-            next->shares[i].epoch = next->number;
-    return true;
+    return has_candidates;
 }
 
-/* The first view of a cluster: this node has all of it. */
-static void next_first(struct view *next) {
+/* Return true if our own log is unfit to serve as a replica. */
+static bool local_log_has_failed(const struct log *log) {
+    if (log->io_error != 0 || log->is_corrupt)
+        return true;
+    if (log->is_indexed && log_is_partial_copy(log))
+        return true;
+
+    /* A slow disk blocks writes only if they wait for syncs. */
+    if (!node->sync_always)
+        return false;
+    return node->now < node->disk.slow_until ||
+           (log->has_job && log_sync_is_overdue(log));
+}
+
+/* Return true if a replica would block writes, rather than just slow them. */
+static bool replica_has_failed(struct partition *partition, unsigned slot) {
+    if (slot == node->my_slot)
+        return local_log_has_failed(&partition->log);
+    if (peer_is_unreachable(slot))
+        return true;
+
+    /* Only a working leader can tell that a follower is stalled. If our own log
+     * is corrupt, the fault may well be ours. */
+    const struct progress *follower =
+        leader_find_follower(&partition->leader, slot);
+    if (follower == NULL || !partition_has_joined_epoch(partition) ||
+        partition->log.is_corrupt)
+        return false;
+    return node->now > follower->stalled_since + FOLLOWER_STALL_MS;
+}
+
+/* Return true if a failed replica may be evicted, given how many are
+ * healthy. */
+static bool replica_can_be_evicted(unsigned slot, unsigned healthy_count) {
+    if (healthy_count >= cluster_majority())
+        return true;
+
+    /* An operator's ?force overrides the majority, but we never leave a replica
+     * set that would have no healthy replica without us. */
+    if (node->view->members[slot].status != MEMBER_FORCED)
+        return false;
+    return slot != node->my_slot || healthy_count > 0;
+}
+
+/* Step 2. Remove the failed replicas that we are entitled to remove. */
+static void plan_evictions(struct partition *partition,
+                           struct replica_set *next) {
+    bool is_manager = partition_is_managed_here(partition);
+    unsigned healthy_count = 0;
+    uint8_t kept = 0;
+
+    for (unsigned rank = 0; rank < next->count; rank++)
+        if (!replica_has_failed(partition, next->slots[rank]))
+            healthy_count++;
+    for (unsigned rank = 0; rank < next->count; rank++) {
+        uint8_t slot = next->slots[rank];
+        bool is_ours_to_decide = is_manager || slot == node->my_slot;
+
+        if (is_ours_to_decide && replica_has_failed(partition, slot) &&
+            replica_can_be_evicted(slot, healthy_count)) {
+            continue;
+        }
+        next->slots[kept++] = slot;
+    }
+    next->count = kept;
+}
+
+/* Return true if a replica should move to the back, so that learners get a live
+ * leader. We wait a second after the last state change; otherwise two nodes
+ * that cannot reach each other would keep demoting one another. */
+static bool replica_is_demoted(const struct partition *partition,
+                               unsigned slot) {
+    return peer_is_unreachable(slot) &&
+           node->now > partition->state_since + DEMOTE_DELAY_MS;
+}
+
+/* Return true if replica `a` should come before replica `b`. */
+static bool replica_precedes(const struct partition *partition, unsigned a,
+                             unsigned b) {
+    bool is_a_demoted = replica_is_demoted(partition, a);
+    bool is_b_demoted = replica_is_demoted(partition, b);
+    bool precedes_now = replica_set_rank(partition->replicas, a) <
+                        replica_set_rank(partition->replicas, b);
+
+    /* Unreachable replicas go last. */
+    if (is_a_demoted != is_b_demoted)
+        return is_b_demoted;
+    if (is_a_demoted)
+        return precedes_now;
+
+    /* A quiet partition takes the ring's order, except that nodes that decline
+     * leadership go behind the others. This is how a stopping node transfers
+     * its leadership. */
+    if (partition_can_rebalance(partition)) {
+        bool a_declines = node->peers[a].report.declines_leadership;
+        bool b_declines = node->peers[b].report.declines_leadership;
+
+        if (a_declines != b_declines)
+            return b_declines;
+        return ring_rank(partition->id, a) < ring_rank(partition->id, b);
+    }
+
+    /* Otherwise the most up-to-date log leads (rule 1). */
+    unsigned best_slot = partition_most_up_to_date_replica(partition);
+    if (a == best_slot || b == best_slot)
+        return a == best_slot;
+    return precedes_now;
+}
+
+/* Step 3. This is an insertion sort, so ties keep their order. */
+static void plan_order(const struct partition *partition,
+                       struct replica_set *next) {
+    for (unsigned i = 1; i < next->count; i++) {
+        uint8_t slot = next->slots[i];
+        unsigned rank = i;
+
+        while (rank > 0 &&
+               replica_precedes(partition, slot, next->slots[rank - 1])) {
+            next->slots[rank] = next->slots[rank - 1];
+            rank--;
+        }
+        next->slots[rank] = slot;
+    }
+}
+
+/* Step 4. Once the replicas that the ring assigns are at the front, drop the
+ * rest. The set is sorted, so we only check the last one that we would keep. */
+static void plan_surplus_removal(const struct partition *partition,
+                                 struct replica_set *next) {
+    unsigned wanted = node->ring.replica_count;
+
+    if (!partition_can_rebalance(partition) || next->slots[0] != node->my_slot)
+        return;
+    if (wanted == 0 || next->count <= wanted)
+        return;
+    if (ring_assigns(partition->id, next->slots[wanted - 1]))
+        next->count = (uint8_t)wanted;
+}
+
+/* Take over a partition whose replicas have all been force-removed. A node that
+ * has an outdated copy of the log does so at once. Failing that, the preferred
+ * leader starts with an empty log a little later. */
+static void plan_orphan_takeover(const struct partition *partition,
+                                 struct replica_set *next) {
+    for (unsigned rank = 0; rank < next->count; rank++) {
+        unsigned slot = next->slots[rank];
+
+        if (node->view->members[slot].status != MEMBER_FORCED ||
+            !peer_is_unreachable(slot))
+            return;
+    }
+    bool has_data = partition->log.last_version > 0;
+    bool is_preferred = ring_rank(partition->id, node->my_slot) == 0;
+    bool has_waited = node->now >= node->etcd.next_poll_at;
+    if (has_data || (is_preferred && has_waited))
+        *next = (struct replica_set){.epoch = node->planner.proposal->number,
+                                     .count = 1,
+                                     .slots = {(uint8_t)node->my_slot}};
+}
+
+/* Plan a partition's next replica set. `next` starts as the current one. */
+static void plan_replica_set(struct partition *partition,
+                             struct replica_set *next) {
+    const struct replica_set *current = partition->replicas;
+
+    if (!partition_is_replica(partition)) {
+        plan_orphan_takeover(partition, next);
+        return;
+    }
+    /* We could not join a new epoch yet, so there is no point in starting
+     * one. */
+    if (node->now < node->untracked_leases_until)
+        return;
+
+    bool has_caught_up_learners = plan_promotions(partition, next);
+    plan_evictions(partition, next);
+    if (partition_is_managed_here(partition))
+        plan_order(partition, next);
+    plan_surplus_removal(partition, next);
+
+    /* The counter must not overflow into the epoch part of a version. */
+    uint64_t version_limit = (current->epoch << COUNTER_BITS) + COUNTER_LIMIT;
+    bool is_counter_high = partition->log.last_version > version_limit;
+    bool has_changed =
+        !replica_set_equals(next, current->slots, current->count);
+    if (has_changed || has_caught_up_learners || is_counter_high)
+        next->epoch = node->planner.proposal->number;
+}
+
+/* ---- Planning the members. */
+
+/* Plan the first view of a new cluster, in which we hold every partition. */
+static void plan_first_view(struct view *next) {
+    uint64_t highest_epoch = 0;
+
     memset(next, 0, sizeof *next);
     next->cluster = node->cluster;
     next->members[0] = node->self;
-    for (unsigned i = 0; i < node->partitions; i++) /* no version comes twice */
-        next->number = max(next->number, node->parts[i].log.last >> 32);
-    next->number += random_id() % 4096 + 1; /* nor after a restore */
-    for (unsigned i = 0; i < next->cluster.partitions; i++)
-        next->shares[i] = (struct share){.epoch = next->number, .count = 1};
+
+    /* A standalone node starts from a first view each time, so the number must
+     * exceed every epoch in its logs. The random step makes it unlikely that a
+     * node that was restored from a backup hands out the same ETags again. */
+    for (unsigned i = 0; i < node->partition_count; i++)
+        highest_epoch =
+            max(highest_epoch,
+                node->partitions[i].log.last_version >> COUNTER_BITS);
+    next->number = highest_epoch + 1 + random_id() % FIRST_VIEW_RANGE;
+    for (unsigned i = 0; i < next->cluster.partition_count; i++)
+        next->replica_sets[i] = (struct replica_set){
+            .epoch = next->number, .count = 1, .slots = {0}};
 }
 
-/* Works out node->next, or ends the process if there is no place for it.
-   Whether it differs from the view; who has none and was in no cluster makes
-   one. */
-static bool view_next(void) {
-    const struct view *view = node->view;
-    struct view *next = node->next = memory(node->next, 1, sizeof *next);
-
-    if (view == NULL) {
-        next_first(next);
-        return !node->joined;
-    }
-    memcpy(next, view, sizeof *next); /* members are compared as bytes */
-    next->number++;
-    if (node->me == NODES_MAX)
-        return next_enter(next);
-    if (view->members[node->me].status == JOINING && node_whole())
-        next->members[node->me].status = READY;
-    for (unsigned i = 0; i < node->partitions; i++)
-        share_next(&node->parts[i], &next->shares[i]);
-    for (unsigned i = 0; i < NODES_MAX; i++) {
-        struct member *m = &next->members[i];
-        bool knows = i == node->me || peer_silent(i) ||
-                     node->peers[i].view >= view->number;
-
-        m->status = (enum status)max(m->status, node->peers[i].leaves);
-        if (view->members[i].status >= LEAVING && knows &&
-            !view_uses(view, i) && !view_uses(next, i))
-            memset(m, 0, sizeof *m); /* it has nothing more, and has left */
-    }
-    return memcmp(next->members, view->members,
-                  sizeof *next - offsetof(struct view, members)) != 0;
+static void NORETURN exit_duplicate_member(const struct member *other) {
+    if (other->directory_id == node->self.directory_id)
+        exit_with(EXIT_FAILURE,
+                  "%s, a live node at %s:%u, has a copy of this directory: use "
+                  "an empty -dataPath",
+                  other->name, other->host, other->port);
+    exit_with(EXIT_FAILURE,
+              "%s, a live node at %s:%u, has this -name: use another",
+              other->name, other->host, other->port);
 }
 
-/* ---- A new view is in force. */
+/* Add this process to the view. It takes over the slot of our directory's
+ * previous incarnation, if there is one. A member that has our name but another
+ * directory is being replaced, so we decommission it. Exit if either of those
+ * is still alive, and return false if we cannot tell yet. */
+static bool plan_join(struct view *next) {
+    unsigned my_slot = view_find_directory(next, node->self.directory_id);
 
-/* Makes the partitions, when it is known how many there are. */
-static void parts_make(unsigned partitions) {
-    if (node->partitions == partitions)
-        return;
-    free(node->parts); /* it was alone, and has nothing: see view_check() */
-    free(node->touched);
-    node->loading = 0;
-    node->partitions = partitions;
-    node->parts = memory_zeroed(partitions, sizeof *node->parts);
-    node->touched = memory_zeroed(partitions, 1);
-    for (unsigned i = 0; i < partitions; i++) {
-        node->parts[i].number = i;
-        log_init(&node->parts[i].log, i, "new");
-        unlink(node->parts[i].log.name); /* it was not finished */
-        log_init(&node->parts[i].log, i, "log");
-        node->parts[i].log.loaded = false;
-    }
-}
+    for (unsigned slot = 0; slot < NODES_MAX; slot++) {
+        struct member *member = &next->members[slot];
+        bool has_our_name = member_exists(member) &&
+                            !member_is_leaving(member) &&
+                            strcmp(member->name, node->self.name) == 0;
 
-/* Takes notice of who is in the view. */
-static void members_adopt(const struct view *old) {
-    const struct view *v = node->view;
-
-    node->me = view_place(v, node->self.process);
-    for (unsigned i = 0; i < NODES_MAX; i++) {
-        const struct member *m = &v->members[i];
-        struct peer *p = &node->peers[i];
-
-        if (old != NULL && m->process == old->members[i].process)
+        if (slot != my_slot && !has_our_name)
             continue;
-        for (unsigned k = 0; k < node->conn_count; k++)
-            if (node->conns[k]->place == i)
-                conn_close(node->conns[k]);
-        /* The process before may still read by its lease, unless it knew that
-           it was no replica. */
-        if (!p->gone &&
-            (old == NULL || p->view < old->number || view_uses(old, i)))
-            node->enter_at = max(node->enter_at, p->gave);
-        *p = (struct peer){.heard = node->now,
-                           .linked = node->now,
-                           .endpoint.port = m->peer_port};
-        memcpy(p->endpoint.host, m->host, sizeof m->host);
+        if (!peer_is_unreachable(slot)) {
+            bool has_replied = node->peers[slot].view_number != 0;
+
+            if (has_replied)
+                exit_duplicate_member(member);
+            return false;
+        }
+        if (slot != my_slot)
+            member->status = MEMBER_LEAVING;
     }
-    for (unsigned i = 0; i < node->conn_count; i++)
-        if (node->conns[i]->kind == PEER && node->conns[i]->id != 0)
-            peer_linked(node->conns[i]);
+    if (my_slot != NO_SLOT)
+        node->self.status = next->members[my_slot].status;
+    else
+        my_slot = view_find_directory(next, 0); /* A free slot. */
+    if (my_slot == NO_SLOT)
+        exit_with(EXIT_FAILURE, "the cluster has %d nodes, and no more fit",
+                  NODES_MAX);
+    next->members[my_slot] = node->self;
+
+    /* Rule 8: a process never takes part in an epoch that began before it. */
+    for (unsigned i = 0; i < next->cluster.partition_count; i++)
+        if (replica_set_contains(&next->replica_sets[i], my_slot))
+            next->replica_sets[i].epoch = next->number;
+    return true;
 }
 
-/* Ends this process if it has no place in the cluster any more: it was removed,
-   or another one has a copy of its directory, and so its place. */
-static void node_leave(bool was_in) {
-    unsigned i = 0;
-
-    while (i < NODES_MAX && node->view->members[i].id != node->self.id)
-        i++;
-    if (i < NODES_MAX && was_in)
-        give_up(1, "%s:%u has a copy of this directory, and now its place",
-                node->view->members[i].host, node->view->members[i].port);
-    if (i == NODES_MAX && node->joined)
-        give_up(2, "%s was removed: to come back it needs an empty -dataPath",
-                node->flags.name);
+/* Return true if we are an active replica of everything the ring assigns us. */
+static bool node_is_caught_up(void) {
+    for (unsigned i = 0; i < node->partition_count; i++)
+        if (ring_assigns(i, node->my_slot) &&
+            !partition_is_active(&node->partitions[i]))
+            return false;
+    return true;
 }
 
-/* The first view since this process started: may it take part? */
-static void view_check(const struct view *v) {
-    const struct flags *f = &node->flags;
-    const struct cluster *c = &v->cluster;
-    bool mixed = memcmp(c, &node->cluster, sizeof *c) != 0, data = node->joined;
+/* Return true if a decommissioned member can be removed from the view. */
+static bool member_has_left(unsigned slot, const struct view *next) {
+    const struct view *view = node->view;
 
-    for (unsigned i = 0; i < node->partitions; i++)
-        data |= node->parts[i].log.fd >= 0;
-    if ((f->replicas != 0 && f->replicas != c->replicas) ||
-        (f->partitions != 0 && f->partitions != c->partitions))
-        give_up(2, "-replicas %u -partitions %u are fixed: leave these out",
-                c->replicas, c->partitions);
-    if (mixed && data)
-        give_up(1, "%s has other data than this cluster: use %s", f->data,
-                node->joined ? "the right etcd, or see README.md"
-                             : "another etcd, or an empty -dataPath");
+    if (!member_is_leaving(&view->members[slot]))
+        return false;
+    if (view_has_replicas_on(view, slot) || view_has_replicas_on(next, slot))
+        return false;
+
+    /* If it is alive, it must first learn that it is no longer a replica. */
+    return slot == node->my_slot || peer_is_unreachable(slot) ||
+           node->peers[slot].view_number >= view->number;
 }
 
-/* A view from etcd or a node: in force if it is newer, else freed. */
-static void view_adopt(struct view *v, uint64_t revision) {
+/* Advance the members' statuses. The replica sets must have been planned. */
+static void plan_members(struct view *next) {
+    struct member *self = &next->members[node->my_slot];
+
+    if (self->status == MEMBER_JOINING && node_is_caught_up())
+        self->status = MEMBER_READY;
+    for (unsigned slot = 0; slot < NODES_MAX; slot++) {
+        struct member *member = &next->members[slot];
+
+        if (node->peers[slot].requested_status > member->status)
+            member->status = node->peers[slot].requested_status;
+        if (member_has_left(slot, next))
+            memset(member, 0, sizeof *member);
+    }
+}
+
+static bool view_has_same_members(const struct view *a, const struct view *b) {
+    return memcmp(a->members, b->members, sizeof a->members) == 0;
+}
+
+/* Compute planner.proposal. Return true if it should replace the current
+ * view. */
+static bool plan_next_view(void) {
+    const struct view *view = node->view;
+
+    if (node->planner.proposal == NULL)
+        node->planner.proposal = xrealloc(NULL, 1, sizeof *view);
+    struct view *next = node->planner.proposal;
+
+    /* A node that has been in a cluster must never found another one. */
+    if (view == NULL) {
+        plan_first_view(next);
+        return !node->has_joined_cluster;
+    }
+    memcpy(next, view, sizeof *next);
+    next->number++;
+    if (node->my_slot == NO_SLOT)
+        return plan_join(next);
+
+    bool has_new_epoch = false;
+    for (unsigned i = 0; i < node->partition_count; i++) {
+        plan_replica_set(&node->partitions[i], &next->replica_sets[i]);
+        if (next->replica_sets[i].epoch == next->number)
+            has_new_epoch = true;
+    }
+    plan_members(next);
+    return has_new_epoch || !view_has_same_members(next, view);
+}
+
+/* ---- Adopting a view. */
+
+/* Create the partitions, unless there already are `count` of them. The count
+ * changes only when an empty standalone node joins a cluster. */
+static void partitions_create(unsigned count) {
+    if (node->partition_count == count)
+        return;
+    free(node->partitions);
+    node->partitions = xcalloc(count, sizeof *node->partitions);
+    node->partition_count = count;
+    node->recovery.next_partition = 0;
+    for (unsigned i = 0; i < count; i++) {
+        struct partition *partition = &node->partitions[i];
+        struct log interrupted_compaction;
+
+        log_init(&interrupted_compaction, i, "new");
+        unlink(interrupted_compaction.name);
+        partition->id = i;
+        log_init(&partition->log, i, "log");
+        partition->log.is_indexed = false;
+    }
+}
+
+/* Exit if the first view that we see conflicts with our flags or our data. */
+static void exit_if_incompatible(const struct cluster *cluster) {
+    const struct flags *flags = &node->flags;
+    bool replicas_differ =
+        flags->replicas != 0 && flags->replicas != cluster->replication_factor;
+    bool partitions_differ =
+        flags->partitions != 0 && flags->partitions != cluster->partition_count;
+
+    if (replicas_differ || partitions_differ)
+        exit_with(EXIT_NO_RESTART,
+                  "-replicas %u -partitions %u are fixed: leave these out",
+                  cluster->replication_factor, cluster->partition_count);
+    if (cluster_equals(cluster, &node->cluster))
+        return;
+    if (node->has_joined_cluster)
+        exit_with(EXIT_FAILURE,
+                  "%s has other data than this cluster: use the right etcd, or "
+                  "see README.md",
+                  flags->data_path);
+    for (unsigned i = 0; i < node->partition_count; i++)
+        if (node->partitions[i].log.fd >= 0)
+            exit_with(EXIT_FAILURE,
+                      "%s has other data than this cluster: use another etcd, "
+                      "or an empty -dataPath",
+                      flags->data_path);
+}
+
+/* Exit if the current view, which lacks this process, shows that we have been
+ * decommissioned or displaced. Otherwise we simply have not joined yet. */
+static void exit_if_removed(bool was_member) {
+    unsigned slot = view_find_directory(node->view, node->self.directory_id);
+
+    if (slot != NO_SLOT && was_member)
+        exit_with(EXIT_FAILURE,
+                  "%s:%u has a copy of this directory, and now its place",
+                  node->view->members[slot].host,
+                  node->view->members[slot].port);
+    if (slot == NO_SLOT && node->has_joined_cluster)
+        exit_with(EXIT_NO_RESTART,
+                  "%s was removed: to come back it needs an empty -dataPath",
+                  node->flags.name);
+}
+
+/* Start over with a slot that has a different process in the current view than
+ * in `old`, which may be NULL. */
+static void peer_reset(unsigned slot, const struct view *old) {
+    const struct member *member = &node->view->members[slot];
+    struct peer *peer = &node->peers[slot];
+
+    for (unsigned i = 0; i < node->loop.conn_count; i++)
+        if (node->loop.conns[i]->remote.slot == slot)
+            conn_close(node->loop.conns[i]);
+
+    /* Rule 4. The previous process may still be using its lease to serve reads,
+     * unless it has exited or knew that it had no replicas. */
+    bool knew_it_was_idle = old != NULL && peer->view_number >= old->number &&
+                            !view_has_replicas_on(old, slot);
+    if (!peer->has_exited && !knew_it_was_idle)
+        node->untracked_leases_until =
+            max(node->untracked_leases_until, peer->lease_granted_until);
+
+    *peer = (struct peer){.endpoint.port = member->peer_port,
+                          .last_heard_at = node->now,
+                          .data_link_seen_at = node->now};
+    memcpy(peer->endpoint.host, member->host, sizeof member->host);
+}
+
+/* Bring our peers and the ring up to date with the current view's members. */
+static void view_apply_members(const struct view *old) {
+    const struct view *view = node->view;
+
+    for (unsigned slot = 0; slot < NODES_MAX; slot++)
+        if (old == NULL ||
+            old->members[slot].incarnation != view->members[slot].incarnation)
+            peer_reset(slot, old);
+    for (unsigned i = 0; i < node->loop.conn_count; i++) {
+        struct conn *conn = node->loop.conns[i];
+
+        if (conn->kind == CONN_LINK_INBOUND && !link_awaits_hello(conn))
+            link_attach(conn);
+    }
+    if (old == NULL || !view_has_same_members(old, view)) {
+        ring_compute(&node->ring, view);
+    }
+}
+
+/* Delete our copy of a partition that we are no longer responsible for. */
+static void partition_unassign(struct partition *partition) {
+    if (partition->log.fd >= 0)
+        partition_discard_log(partition);
+    if (partition->state == PARTITION_UNASSIGNED)
+        return;
+    partition->leader = (struct leader){0};
+    partition->follower = (struct follower){0};
+    partition_set_state(partition, PARTITION_UNASSIGNED);
+}
+
+/* Bring a partition up to date with its replica set in the current view. */
+static void partition_apply_view(struct partition *partition) {
+    const struct replica_set *previous = partition->replicas;
+
+    partition->replicas = &node->view->replica_sets[partition->id];
+    if (!partition_is_replica(partition))
+        partition->is_log_verified = false;
+    partition_schedule(partition);
+    if (node->my_slot == NO_SLOT)
+        return;
+
+    /* A learner stays until the epoch ends, even if the ring no longer assigns
+     * the partition to it, because commits may be waiting for it (rule 5). */
+    if (partition->state != PARTITION_UNASSIGNED &&
+        partition->replicas->epoch == previous->epoch)
+        return;
+    if (partition_is_replica(partition) ||
+        ring_assigns(partition->id, node->my_slot))
+        partition_begin_epoch(partition);
+    else
+        partition_unassign(partition);
+}
+
+/* Save our identity if this is our first view or our first time in a
+ * cluster. */
+static void identity_update(void) {
+    bool is_first_join = !node->has_joined_cluster &&
+                         node->my_slot != NO_SLOT && !node_is_standalone();
+
+    if (is_first_join)
+        node->has_joined_cluster = true;
+    if (is_first_join || !node->is_identity_saved)
+        identity_save(node->has_joined_cluster ? IDENTITY_JOINED
+                                               : IDENTITY_STANDALONE);
+}
+
+/* Return true if `view` should replace the current view. */
+static bool view_is_newer(const struct view *view) {
+    if (node->view == NULL)
+        return true;
+    return view->number > node->view->number &&
+           cluster_equals(&view->cluster, &node->cluster);
+}
+
+/* Switch to a view that etcd has accepted, unless it is NULL or outdated. This
+ * takes ownership of the view. Exit if the view leaves no place for this
+ * node. */
+static void view_adopt(struct view *view, uint64_t etcd_revision) {
     struct view *old = node->view;
-    bool was_in = node->me < NODES_MAX;
+    bool was_member = node->my_slot != NO_SLOT;
 
-    if (v == NULL || (old != NULL && (v->number <= old->number ||
-                                      memcmp(&v->cluster, &old->cluster,
-                                             sizeof v->cluster) != 0))) {
-        free(v);
+    if (view == NULL || !view_is_newer(view)) {
+        free(view);
         return;
     }
-    if (old == NULL)
-        view_check(v);
-    node->view = v;
-    node->revision = revision;
-    node->cluster = v->cluster;
-    if (old == NULL)
-        descriptors_prepare();
-    parts_make(v->cluster.partitions);
-    members_adopt(old);
-    if (old == NULL || memcmp(old->members, v->members, sizeof v->members) != 0)
-        ring_make();
-    for (unsigned i = 0; i < v->cluster.partitions; i++) {
-        struct part *part = &node->parts[i];
-        const struct share *share = &v->shares[i];
-
-        part->share = share;
-        part->opened &= share_has(share, node->me);
-        part_touch(part);
-        if (node->me == NODES_MAX ||
-            (part->state != NONE && share->epoch == old->shares[i].epoch))
-            continue; /* a guest may count until an epoch ends */
-        if (share_has(share, node->me) || ring_wants(i, node->me)) {
-            part_begin(part);
-        } else {
-            if (part->log.fd >= 0)
-                part_drop(part, 0); /* it is not needed here any more */
-            part->state = NONE;
-        }
+    if (old == NULL) {
+        exit_if_incompatible(&view->cluster);
+        node->cluster = view->cluster;
+        conns_set_limit();
+        partitions_create(node->cluster.partition_count);
     }
-    if (node->me == NODES_MAX)
-        node_leave(was_in);
-    bool joins = !node->joined && node->me < NODES_MAX && node->etcd_count > 0;
-    node->joined |= joins;
-    if (joins || !node->known)
-        node_save(node->joined ? "joined" : "alone");
-    view_text(node->view, &node->text);
-    file_write("view", false); /* for whoever has to repair an etcd */
-    node->beaten = 0;          /* the others hear of it at once */
+    node->view = view;
+    node->etcd.view_revision = etcd_revision;
+    node->my_slot = view_find_incarnation(view, node->self.incarnation);
+    if (!was_member)
+        node->member_since = node->now;
+
+    view_apply_members(old);
+    for (unsigned i = 0; i < node->partition_count; i++)
+        partition_apply_view(&node->partitions[i]);
+    if (node->my_slot == NO_SLOT)
+        exit_if_removed(was_member);
+    identity_update();
+    view_save(view);
+    node->loop.next_heartbeat_at = 0; /* Tell the other nodes at once. */
     free(old);
 }
 
 /* ---------------------------------------------------------------------- etcd
  *
- * It is there so that there is only one next view: if two nodes did not hear
- * each other, each could go on with the rest, and both would take writes. The
- * view stands there under one key, which is changed by compare-and-swap only.
- * There is one kind of call, a transaction: if the key is still as this node
- * knows it, put the new view there; in any case tell what it is now. So if two
- * nodes want to change it at once, one does, and the other one learns of it and
- * works out anew what to change. A call that only wants to read compares with a
- * revision that never was; there is one every two seconds. While etcd is away
- * all goes on, but no replica can go or come.
+ * etcd ensures that each view has exactly one successor. Without it, two nodes
+ * that cannot reach each other could evict one another and both accept writes.
+ * While etcd is down, requests are served as usual, but the view cannot change.
  *
- * etcd is spoken to over its HTTP/JSON gateway, of version 3.4 and later. There
- * 64-bit numbers are quoted, keys and values are in base64, and what is 0 or
- * false is left out. In HTTP/1.0 the answer ends with the connection.
+ * The view is stored under one key, and we make only one kind of call, a
+ * transaction: "If the key's revision is still R, store this view. In any case,
+ * return the current view." We adopt whatever view comes back, whether or not
+ * it is the one we proposed. Every two seconds we also poll, by sending the
+ * same transaction with a revision that cannot match.
+ *
+ * We use the HTTP/JSON gateway of etcd 3.4 and later, which encodes keys and
+ * values in base64 and 64-bit integers as strings. The requests are HTTP/1.0,
+ * so a response simply ends when the connection does.
  */
 
-#define ETCD_KEY "ZXN0b3JhamUvdmlldw==" /* estoraje/view */
+#define ETCD_KEY "ZXN0b3JhamUvdmlldw==" /* "estoraje/view" in base64. */
 #define ETCD_GET "{\"request_range\":{\"key\":\"" ETCD_KEY "\"}}"
+
+#define ETCD_POLL_MS          2000
+#define ETCD_RETRY_MS         40
+#define ETCD_TIMEOUT_MS       1000
+#define ETCD_PROBE_TIMEOUT_MS 250  /* For polling a server that has failed. */
+#define ETCD_OUTAGE_MS        2000 /* A shorter outage is not reported. */
+
+static const char *const etcd_problem_texts[] = {
+    [ETCD_OK] = "answers",
+    [ETCD_UNREACHABLE] = "cannot be reached",
+    [ETCD_TIMEOUT] = "does not answer",
+    [ETCD_BAD_RESPONSE] = "has no leader, or is something else",
+    [ETCD_VIEW_MISSING] = "has lost the view",
+};
+
+/* ---- Just enough base64 and JSON. */
 
 static const char base64_digits[] =
     "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
 
-static void base64_encode(struct buf *b, struct slice s) {
-    for (size_t bit = 0; bit < s.n * 8; bit += 6) {
-        const uint8_t *p = s.p + bit / 8;
-        unsigned x = p[0] * 256u + (bit / 8 + 1 < s.n ? p[1] : 0);
+static void base64_encode(struct buf *out, struct slice data) {
+    uint32_t bits = 0;
+    unsigned bit_count = 0;
 
-        buf_add(b, &base64_digits[x >> (10 - bit % 8) & 63], 1);
+    for (size_t i = 0; i < data.len; i++) {
+        bits = bits << 8 | data.data[i];
+        for (bit_count += 8; bit_count >= 6; bit_count -= 6)
+            buf_add(out, &base64_digits[(bits >> (bit_count - 6)) % 64], 1);
     }
-    buf_add(b, "==", (3 - s.n % 3) % 3);
+    if (bit_count > 0) {
+        buf_add(out, &base64_digits[(bits << (6 - bit_count)) % 64], 1);
+        buf_add_text(out, bit_count == 2 ? "==" : "=");
+    }
 }
 
-/* Appends what a text in base64 stands for, up to what is none. */
-static void base64_decode(struct buf *b, struct slice text) {
-    uint32_t x = 0;
+/* Decode up to the first character that is not a base64 digit. */
+static void base64_decode(struct buf *out, struct slice text) {
+    uint32_t bits = 0;
+    unsigned bit_count = 0;
 
-    for (size_t i = 0; i < text.n; i++) {
-        const char *at = memchr(base64_digits, text.p[i], 64);
-        if (at == NULL)
+    for (size_t i = 0; i < text.len; i++) {
+        const char *digit = memchr(base64_digits, text.data[i], 64);
+
+        if (digit == NULL)
             return;
-        x = x << 6 | (uint32_t)(at - base64_digits);
-        if (i % 4 > 0) /* the bits of the first digit make no whole byte */
-            *buf_grow(b, 1) = (uint8_t)(x >> (6 - 2 * (i % 4)));
+        bits = bits << 6 | (uint32_t)(digit - base64_digits);
+        bit_count += 6;
+        if (bit_count >= 8) {
+            bit_count -= 8;
+            *buf_extend(out, 1) = (uint8_t)(bits >> bit_count);
+        }
     }
 }
 
-/* Goes behind the next member of that name, at whatever depth, whose value is a
-   string. Nothing that is read here has escapes. */
-static bool json_next(struct slice *rest, const char *name,
-                      struct slice *value) {
-    struct slice word;
+/* Return the first string value with the given name, at any depth, or an empty
+ * slice. This suffices because etcd's responses contain no escapes or
+ * spaces. */
+static struct slice json_find_string(struct slice json, const char *name) {
+    struct slice text, value = empty_slice;
 
-    while (slice_cut(rest, '"', &word))
-        if (slice_is(word, name) && slice_begins(*rest, ":\""))
-            return slice_cut(rest, '"', &word) && slice_cut(rest, '"', value);
+    while (slice_split(&json, '"', &text)) {
+        if (slice_equals(text, name) && slice_starts_with(json, ":\"")) {
+            json = slice_skip(json, strlen(":\""));
+            slice_split(&json, '"', &value);
+            break;
+        }
+    }
+    return value;
+}
+
+/* ---- Calls. */
+
+/* Record whether etcd as a whole works, and log any change. */
+static void etcd_set_problem(struct etcd *etcd, enum etcd_problem problem) {
+    const struct endpoint *endpoint = &etcd->servers[etcd->current].endpoint;
+
+    if (problem != etcd->problem)
+        server_log(problem == ETCD_OK ? "info" : "warning",
+                   "etcd %s: host=%s port=%u", etcd_problem_texts[problem],
+                   endpoint->host, endpoint->port);
+    etcd->problem = problem;
+}
+
+/* Abandon the current call. If it was a swap, it may still have succeeded. The
+ * next call will tell us. */
+static void etcd_fail_call(struct etcd *etcd, enum etcd_problem problem) {
+    struct etcd_server *server = &etcd->servers[etcd->current];
+
+    if (node->now > etcd->last_response_at + ETCD_OUTAGE_MS)
+        etcd_set_problem(etcd, problem);
+    if (etcd->conn != NULL)
+        conn_close(etcd->conn);
+    etcd->is_calling = false;
+    etcd->next_poll_at = node->now + ETCD_RETRY_MS;
+    server->endpoint.address_len = 0; /* Its address may have changed. */
+
+    /* While the cluster is starting up, failures are to be expected. */
+    server->problem = node->has_been_ready ? problem : ETCD_OK;
+}
+
+/* Choose the server for the next call. Polls visit every server in turn, so
+ * that we know which ones work. A swap skips those that do not, if it can. */
+static void etcd_choose_server(struct etcd *etcd) {
+    for (unsigned i = 0; i <= etcd->server_count; i++) {
+        etcd->current = (etcd->current + 1) % etcd->server_count;
+        if (!etcd->is_swap || etcd->servers[etcd->current].problem == ETCD_OK)
+            return;
+    }
+}
+
+/* Append the transaction as JSON. `proposal` is NULL for a poll. */
+static void etcd_format_transaction(struct buf *out,
+                                    const struct view *proposal,
+                                    uint64_t revision) {
+    struct buf text = {0};
+
+    if (proposal != NULL)
+        view_format(&text, proposal);
+    buf_printf(out,
+               "{\"compare\":[{\"key\":\"" ETCD_KEY "\",\"target\":\"MOD\","
+               "\"mod_revision\":\"%" PRIu64 "\"}],"
+               "\"failure\":[" ETCD_GET "],"
+               "\"success\":[{\"request_put\":{\"key\":\"" ETCD_KEY
+               "\",\"value\":\"",
+               proposal != NULL ? revision : INT64_MAX);
+    base64_encode(out, buf_slice(&text));
+    buf_add_text(out, "\"}}," ETCD_GET "]}");
+    buf_free(&text);
+}
+
+/* Start a call that proposes a view, or that polls if `proposal` is NULL. */
+static void etcd_start_call(struct etcd *etcd, const struct view *proposal) {
+    struct buf body = {0};
+
+    etcd->is_swap = proposal != NULL;
+    etcd_choose_server(etcd);
+    etcd->conn = endpoint_connect(&etcd->servers[etcd->current].endpoint,
+                                  CONN_ETCD, NO_SLOT);
+    if (etcd->conn == NULL) {
+        etcd_fail_call(etcd, ETCD_UNREACHABLE);
+        return;
+    }
+    etcd_format_transaction(&body, proposal, etcd->view_revision);
+    buf_printf(&etcd->conn->out,
+               "POST /v3/kv/txn HTTP/1.0\r\nContent-Length: %zu\r\n\r\n",
+               body.len);
+    buf_add_slice(&etcd->conn->out, buf_slice(&body));
+    buf_free(&body);
+    conn_schedule(etcd->conn);
+    etcd->is_calling = true;
+    etcd->call_started_at = node->now;
+}
+
+/* Return the view in a response, or NULL if it contains none. */
+static struct view *etcd_parse_view(struct slice response) {
+    struct buf text = {0};
+
+    base64_decode(&text, json_find_string(response, "value"));
+    struct view *view = view_parse(buf_slice(&text));
+    buf_free(&text);
+    return view;
+}
+
+/* Adopt the view in a successful response. */
+static void etcd_finish_call(struct etcd *etcd, struct slice response) {
+    struct view *view = etcd_parse_view(response);
+
+    etcd->is_calling = false;
+    etcd->last_response_at = node->now;
+    etcd->next_poll_at = node->now + ETCD_POLL_MS;
+    node->planner.promote_after = node->now + PROMOTE_BATCH_MS;
+    if (view == NULL && node->view == NULL)
+        exit_with(EXIT_FAILURE,
+                  "this etcd does not know the cluster of %s: see README.md",
+                  node->flags.data_path);
+
+    bool is_ours = view != NULL &&
+                   (node->view == NULL || view->cluster.id == node->cluster.id);
+    enum etcd_problem problem = is_ours ? ETCD_OK : ETCD_VIEW_MISSING;
+    etcd->servers[etcd->current].problem = problem;
+    etcd_set_problem(etcd, problem);
+
+    /* We take the revision even if etcd's view is older than ours, so that our
+     * next proposal overwrites it. We never overwrite a foreign or missing
+     * view. */
+    if (is_ours)
+        slice_to_number(json_find_string(response, "mod_revision"), 10,
+                        &etcd->view_revision);
+    view_adopt(view, etcd->view_revision);
+}
+
+/* Return true if this is a complete HTTP response with status 200. */
+static bool etcd_response_is_ok(struct slice response) {
+    if (response.len <= strlen("HTTP/1.0 200"))
+        return false;
+    struct slice status = slice_skip(response, strlen("HTTP/1.0"));
+    struct slice ending = slice_skip(response, response.len - strlen("]}"));
+    return slice_starts_with(status, " 200") && slice_equals(ending, "]}");
+}
+
+/* Handle everything that etcd sent before the connection ended. */
+static void etcd_handle_response(struct etcd *etcd, struct slice response) {
+    while (response.len > 0 && response.data[response.len - 1] == '\n')
+        response.len--;
+    if (etcd_response_is_ok(response))
+        etcd_finish_call(etcd, response);
+    else
+        etcd_fail_call(etcd, response.len == 0 ? ETCD_UNREACHABLE
+                                               : ETCD_BAD_RESPONSE);
+}
+
+static bool etcd_call_has_expired(const struct etcd *etcd) {
+    bool is_probe =
+        !etcd->is_swap && etcd->servers[etcd->current].problem != ETCD_OK;
+    uint64_t timeout = is_probe ? ETCD_PROBE_TIMEOUT_MS : ETCD_TIMEOUT_MS;
+
+    return etcd->conn == NULL || node->now > etcd->call_started_at + timeout;
+}
+
+/* Plan the next view, and propose it or poll as needed. This runs on every
+ * tick. */
+static void etcd_step(struct etcd *etcd) {
+    if (etcd->is_calling && etcd_call_has_expired(etcd))
+        etcd_fail_call(etcd, ETCD_TIMEOUT);
+    if (etcd->is_calling)
+        return;
+
+    /* While etcd has a problem, we call it no more often than we poll. */
+    bool is_poll_due = node->now >= etcd->next_poll_at;
+    if (etcd->problem != ETCD_OK && !is_poll_due)
+        return;
+
+    bool has_proposal = plan_next_view();
+    if (node_is_standalone()) {
+        /* There is nobody to disagree with. */
+        if (has_proposal) {
+            view_adopt(node->planner.proposal, 0);
+            node->planner.proposal = NULL;
+        }
+    } else if (has_proposal) {
+        /* Our directory id must be durable before any view mentions it. */
+        if (!node->is_identity_saved)
+            identity_save(IDENTITY_NEW);
+        etcd_start_call(etcd, node->planner.proposal);
+    } else if (is_poll_due) {
+        etcd_start_call(etcd, NULL);
+    }
+}
+
+/* -------------------------------------------------------- Request processing
+ *
+ * A struct request is one read, write or listing step on one partition. It
+ * comes from a client of this node, or from another node that has forwarded it.
+ * Any replica can execute a read, but only the leader can execute the others.
+ *
+ * Executing a request has two parts. We first evaluate it against the newest
+ * record of its key, even if that record is not committed. We then hold back
+ * the outcome until everything that it depends on is committed. This applies to
+ * 404 and 412 as well: reporting that a key is absent would be wrong if its
+ * tombstone were later truncated.
+ *
+ * request_step() is called in every iteration until the request is done:
+ *
+ *   State       The request waits for
+ *   ---------   ---------------------------------------------------------
+ *   NEW         an active epoch and leases here, or a node to forward to
+ *   EVALUATED   the commit of the record that it has seen, and valid leases
+ *   APPENDED    the commit of its own record
+ *   FORWARDED   the other node's result
+ *
+ * For example, a client sends a PUT to a follower:
+ *
+ *   follower   request_forward() sends WRITE to the leader.
+ *   leader     write_execute() checks the preconditions and appends the record.
+ *   leader     After the commit, request_complete() sends RESULT.
+ *   follower   handle_result() passes it to the client.
+ *
+ * A failure can invalidate a request, for example when the node that it was
+ * forwarded to is evicted. We start over if that is harmless. A write that may
+ * have been appended is never repeated, because it could then take effect
+ * twice. Its client gets 504 instead. After five seconds we give up on any
+ * request.
+ */
+
+#define REQUEST_TIMEOUT_MS   5000
+#define FORWARD_RETRY_MS     10
+#define FORWARD_MIN_LEFT_MS  200 /* See request_forward(). */
+#define CORRUPT_ATTEMPTS_MAX (2 * REPLICA_SET_MAX)
+#define TRANSFER_PAUSE_MS    200 /* Writes wait this long for a new leader. */
+#define SWEEP_BUDGET_MS      200 /* Time for disk reads in one iteration. */
+#define BULK_MIN_BYTES       (64 * KIB) /* A larger value is a bulk transfer. */
+#define BULK_FORWARDS_MAX    16
+#define BULK_PHASE_MS        64 /* See bulk_must_wait(). */
+#define LIST_PAGE_BYTES      CHUNK_SIZE
+
+/* The status of a RESULT for a forwarded request that had no effect. */
+#define STATUS_DECLINED 0
+
+/* What a request returns. */
+struct result {
+    unsigned status;
+    union {
+        uint64_t version;     /* Of the record that a write appended. */
+        uint64_t next_cursor; /* Where a listing continues, or 0 at its end. */
+    };
+    struct slice body; /* A record, a list of keys or an error message. */
+};
+
+/* These are defined in "Large values" and "Clients". */
+static bool manifest_has_all_chunks(const struct log *log,
+                                    const struct record *manifest);
+static void upload_abandon(struct log *log, const struct record *record);
+static struct slice client_encode_request(const struct conn *conn,
+                                          struct buf *out);
+static void client_handle_result(struct conn *conn,
+                                 const struct result *result);
+
+/* ---- Returning a result. */
+
+/* A 404 only says that a key is absent, so it does not count as an error. */
+static bool result_is_error(const struct result *result) {
+    return result->status > 404;
+}
+
+static bool request_is_from_peer(const struct request *request) {
+    return request->origin->kind != CONN_CLIENT;
+}
+
+/* Send RESULT. An error message travels as a string that starts with the
+ * status. */
+static void result_send(struct conn *link, uint64_t request_id,
+                        const struct result *result) {
+    struct message message = {.type = MESSAGE_RESULT, .body = result->body};
+    struct buf error_text = {0};
+
+    message.result.request_id = request_id;
+    message.result.version = result->version;
+    message.result.status = result->status;
+    if (result_is_error(result)) {
+        buf_printf(&error_text, "%u %.*s%c", result->status,
+                   (int)result->body.len, (const char *)result->body.data,
+                   '\0');
+        message.body = buf_slice(&error_text);
+    }
+    message_send(link, &message);
+    buf_free(&error_text);
+}
+
+/* Deliver a result to the request's origin, which ends the request. */
+static void request_respond(struct request *request, struct result result) {
+    if (request_is_from_peer(request))
+        result_send(request->origin, request->origin_id, &result);
+    else
+        client_handle_result(request->origin, &result);
+    request->origin = NULL;
+}
+
+/* End a request with an error. `slot` is the node at fault, or NO_SLOT. */
+static void request_fail(struct request *request, enum error error,
+                         unsigned slot) {
+    char message[MESSAGE_TEXT_MAX];
+
+    error_format(message, error, slot != NO_SLOT ? member_name(slot) : "");
+    request_respond(request,
+                    (struct result){.status = error_table[error].status,
+                                    .body = slice_of(message)});
+}
+
+/* Return true if disk reads have taken so long that they could delay
+ * heartbeats. The remaining requests then wait for the next iteration. */
+static bool requests_are_over_budget(void) {
+    return now_ms() > node->requests.sweep_started_at + SWEEP_BUDGET_MS;
+}
+
+/* ---- Reads. */
+
+/* Look up the key, and work out which commit the outcome has to wait for. */
+static void read_evaluate(struct log *log, struct request *request) {
+    const struct index_entry *entry = index_find(&log->index, request->hash);
+    struct request_outcome *outcome = &request->outcome;
+    bool can_read_disk = !requests_are_over_budget();
+
+    request->state = REQUEST_EVALUATED;
+    outcome->status = entry != NULL ? 200 : 404;
+    outcome->entry = entry != NULL ? *entry : (struct index_entry){0};
+
+    /* If the key is absent, any uncommitted record might be its tombstone, so
+     * we wait for the whole log. That is also a safe choice if time is
+     * short. */
+    if (log->commit_version == log->last_version)
+        outcome->version = 0;
+    else if (entry != NULL && can_read_disk)
+        outcome->version = log_read_version(log, entry);
+    else
+        outcome->version = log->last_version;
+}
+
+/* ---- Writes. */
+
+/* Everything that the leader needs to execute a write. It is encoded as one
+ * line for each precondition, followed by a record that has no version yet. */
+struct write_payload {
+    struct slice if_match, if_none_match; /* Empty if absent. */
+    struct record record;
+};
+
+static void write_payload_encode(struct buf *out,
+                                 struct write_payload *payload) {
+    buf_add_slice(out, payload->if_match);
+    buf_add_text(out, "\n");
+    buf_add_slice(out, payload->if_none_match);
+    buf_add_text(out, "\n");
+    record_encode(out, &payload->record);
+}
+
+static bool write_payload_decode(struct slice body,
+                                 struct write_payload *payload) {
+    return slice_split(&body, '\n', &payload->if_match) &&
+           slice_split(&body, '\n', &payload->if_none_match) &&
+           record_decode_prefix(body, &payload->record) &&
+           payload->record.encoded.len == body.len;
+}
+
+/* Check a write's preconditions against the key's newest record, if any. Set
+ * *version to the commit that a 404 or 412 would have to wait for. */
+static enum error write_check_preconditions(struct log *log,
+                                            const struct index_entry *entry,
+                                            const struct write_payload *payload,
+                                            uint64_t *version) {
+    bool has_if_match = payload->if_match.len > 0;
+
+    if (entry == NULL) {
+        *version = log->last_version;
+        return has_if_match ? ERR_PRECONDITION_FAILED : ERR_NONE;
+    }
+    if (!has_if_match && payload->if_none_match.len == 0)
+        return ERR_NONE;
+
+    *version = log_read_version(log, entry);
+    if (*version == 0)
+        return ERR_CORRUPT_VALUE;
+    if (has_if_match &&
+        !etag_list_matches(payload->if_match, *version, ETAG_STRONG))
+        return ERR_PRECONDITION_FAILED;
+    if (etag_list_matches(payload->if_none_match, *version, ETAG_WEAK))
+        return ERR_PRECONDITION_FAILED;
+    return ERR_NONE;
+}
+
+/* Return a replica that has no space for `size` more bytes, or NO_SLOT. */
+static unsigned partition_find_full_disk(const struct partition *partition,
+                                         uint64_t size) {
+    const struct disk_state *disk = &node->disk;
+    bool are_we_full = disk->is_full ||
+                       disk->free_bytes < disk->headroom_bytes + size ||
+                       disk->free_bytes < partition->log.index.live_bytes;
+
+    for (unsigned rank = 0; rank < partition->replicas->count; rank++) {
+        unsigned slot = partition->replicas->slots[rank];
+
+        if (slot == node->my_slot ? are_we_full
+                                  : node->peers[slot].report.is_disk_full)
+            return slot;
+    }
+    return NO_SLOT;
+}
+
+/* Append a write's record if it can be stored, and update the request. */
+static enum error write_append(struct partition *partition,
+                               struct request *request, struct record *record) {
+    struct request_outcome *outcome = &request->outcome;
+
+    if (record->kind == RECORD_MANIFEST &&
+        !manifest_has_all_chunks(&partition->log, record))
+        return ERR_UPLOAD_INCOMPLETE;
+
+    /* Deletes are always attempted, because they are how space gets freed. */
+    if (record->kind != RECORD_TOMBSTONE) {
+        outcome->full_disk_slot =
+            partition_find_full_disk(partition, record->encoded.len);
+        if (outcome->full_disk_slot != NO_SLOT)
+            return ERR_DISK_FULL;
+    }
+    int error = leader_append(partition, record);
+    if (is_out_of_space(error)) {
+        outcome->full_disk_slot = node->my_slot;
+        return ERR_DISK_FULL;
+    }
+    if (error != 0)
+        return ERR_DISK_FAILED;
+    request->state = REQUEST_APPENDED;
+    outcome->version = record->version;
+    return ERR_NONE;
+}
+
+/* Evaluate a write on the leader, and append its record if it succeeds. */
+static void write_execute(struct partition *partition, struct request *request,
+                          struct slice body) {
+    struct log *log = &partition->log;
+    const struct index_entry *entry = index_find(&log->index, request->hash);
+    struct request_outcome *outcome = &request->outcome;
+    struct write_payload payload;
+    struct record *record = &payload.record;
+
+    request->state = REQUEST_EVALUATED;
+    outcome->version = 0;
+    if (!write_payload_decode(body, &payload)) {
+        outcome->error = ERR_UNAVAILABLE;
+        return;
+    }
+    request->is_chunk = record->kind == RECORD_CHUNK;
+    if (entry != NULL)
+        outcome->status = 204;
+    else
+        outcome->status = record->kind == RECORD_TOMBSTONE ? 404 : 201;
+
+    outcome->error =
+        write_check_preconditions(log, entry, &payload, &outcome->version);
+    if (outcome->error == ERR_NONE && outcome->status != 404)
+        outcome->error = write_append(partition, request, record);
+    if (outcome->error == ERR_NONE)
+        return;
+    upload_abandon(log, record);
+
+    /* The other errors reveal nothing about the key, so they need not wait. */
+    if (outcome->error != ERR_PRECONDITION_FAILED)
+        outcome->version = 0;
+}
+
+/* Return true if we are proposing a view in which another node leads. New
+ * writes should wait for it. Otherwise our log would be ahead of the new
+ * leader's, and rule 1 would return the leadership to us. */
+static bool
+partition_is_transferring_leadership(const struct partition *partition) {
+    const struct etcd *etcd = &node->etcd;
+
+    if (!etcd->is_calling || etcd->problem != ETCD_OK)
+        return false;
+    if (node->now >= etcd->call_started_at + TRANSFER_PAUSE_MS)
+        return false;
+    return node->planner.proposal->replica_sets[partition->id].slots[0] !=
+           node->my_slot;
+}
+
+/* ---- Listings.
+ *
+ * A listing walks through all keys in the order of their hashes, and therefore
+ * through the partitions in order. Its cursor is the hash to continue at. A key
+ * that exists for the whole time is thus listed exactly once, whatever else is
+ * written meanwhile.
+ *
+ * To find out whether there is a next page, the client's node asks for one line
+ * more than it needs. That extra line is left empty, and the cursor stays at
+ * the key that it stands for. */
+
+/* Respond with the keys that have a prefix, one per line. Stop at the end of
+ * the partition, when there are enough, or after about a millisecond. */
+static void list_execute(struct partition *partition, struct request *request,
+                         struct slice prefix) {
+    struct log *log = &partition->log;
+    uint64_t cursor = request->list_cursor;
+    uint64_t lines_wanted = request->list_lines;
+    uint64_t started_at = now_ms();
+    uint32_t position =
+        index_seek(&log->index, (struct hash){.primary = cursor});
+    struct buf lines = {0};
+    struct record record;
+
+    for (; position < log->index.capacity; position++) {
+        const struct index_entry *entry = &log->index.entries[position];
+        bool has_advanced = cursor != request->list_cursor;
+
+        if (lines_wanted == 0 || lines.len >= LIST_PAGE_BYTES)
+            break;
+        if (has_advanced && now_ms() != started_at)
+            break;
+        if (!index_is_occupied(&log->index, position))
+            continue;
+        if (!log_read(log, entry, PREFIX_ONLY, &node->read_buffer, &record)) {
+            request_fail(request, ERR_UNAVAILABLE, NO_SLOT);
+            buf_free(&lines);
+            return;
+        }
+        cursor = entry->hash + 1;
+        if (record.kind == RECORD_CHUNK ||
+            !slice_has_prefix(record.key, prefix))
+            continue;
+        lines_wanted--;
+        if (lines_wanted > 0)
+            percent_encode(&lines, record.key);
+        else
+            cursor = entry->hash; /* This is the extra line. */
+        buf_add_text(&lines, "\n");
+    }
+    if (position >= log->index.capacity && lines_wanted > 0)
+        cursor = partition_first_hash(partition->id + 1);
+    request_respond(request, (struct result){.status = 200,
+                                             .next_cursor = cursor,
+                                             .body = buf_slice(&lines)});
+    buf_free(&lines);
+}
+
+/* ---- Deciding where a request runs. */
+
+/* Send a client's request to another node. If we cannot, it stays NEW. */
+static void request_forward(struct request *request, unsigned slot) {
+    struct forwarding *forwarding = &request->forwarding;
+    struct conn *link = node->peers[slot].links[LINK_DATA];
+    struct message message = {.partition_id = request->partition_id};
+
+    forwarding->retry_at = node->now + FORWARD_RETRY_MS;
+    if (peer_is_unreachable(slot) || link == NULL || !link->is_established)
+        return;
+
+    /* A last-moment attempt would probably turn a 503 into a 504. */
+    if (node->now + FORWARD_MIN_LEFT_MS > request->deadline)
+        return;
+    request->state = REQUEST_FORWARDED;
+    forwarding->id = ++node->requests.last_forwarding_id;
+    forwarding->link = link;
+
+    if (request->kind == REQUEST_LIST) {
+        message.type = MESSAGE_LIST;
+        message.list.request_id = forwarding->id;
+        message.list.cursor = request->list_cursor;
+        message.list.lines = request->list_lines;
+    } else {
+        message.type =
+            request->kind == REQUEST_READ ? MESSAGE_READ : MESSAGE_WRITE;
+        message.key_request.request_id = forwarding->id;
+        message.key_request.hash = request->hash;
+    }
+    message.body = client_encode_request(request->origin, &node->write_buffer);
+    message_send(link, &message);
+}
+
+/* Return true if a bulk request should wait, because it would add to a queue on
+ * a data link and delay the small requests behind it. */
+static bool bulk_must_wait(const struct partition *partition) {
+    const struct leader *leader = &partition->leader;
+    unsigned forwarded_count = 0;
+
+    /* Catch-up fills a link up to BACKLOG_WINDOW. So that neither kind of
+     * transfer starves the other, our limit alternates around that size. */
+    bool has_priority = node->now / BULK_PHASE_MS % 2 == 1;
+    size_t queue_max =
+        has_priority ? BACKLOG_WINDOW + RECORD_MAX : BACKLOG_WINDOW / 2;
+
+    for (unsigned i = 0; i < leader->follower_count; i++) {
+        const struct conn *link = leader->followers[i].link;
+
+        if (link != NULL && conn_unsent_bytes(link) > queue_max)
+            return true;
+    }
+    for (size_t i = 0; i < node->requests.count; i++) {
+        const struct request *other = &node->requests.items[i];
+
+        if (other->state == REQUEST_FORWARDED && other->is_bulk)
+            forwarded_count++;
+        if (forwarded_count == BULK_FORWARDS_MAX)
+            return true;
+    }
     return false;
 }
 
-/* Says what is the matter with etcd, once. NULL: nothing any more. */
-static void etcd_say(const char *trouble) {
-    const struct endpoint *at = &node->etcds[node->etcd_at];
+/* Return true if this node is the one to execute a request. */
+static bool request_belongs_here(const struct partition *partition,
+                                 const struct request *request) {
+    if (request->kind != REQUEST_READ)
+        return partition_is_leader(partition);
+    if (!partition_is_replica(partition))
+        return false;
 
-    if (trouble != node->etcd_trouble)
-        say(trouble ? "warning" : "info", "etcd %s: host=%s port=%u",
-            trouble ? trouble : "answers", at->host, at->port);
-    node->etcd_trouble = trouble;
+    /* Another replica may have an intact record, or a lease that we lack. While
+     * the epoch is not active, however, no replica can do better than we
+     * can. */
+    bool is_impaired =
+        partition->log.is_corrupt || (partition_is_active(partition) &&
+                                      !partition_can_serve_reads(partition));
+    bool can_forward =
+        !request_is_from_peer(request) && partition->replicas->count > 1;
+    return !is_impaired || !can_forward;
 }
 
-/* The call has failed, or only its answer: then the next one tells the view. */
-static void etcd_failed(const char *trouble) {
-    if (node->now > node->etcd_heard + 2 * ETCD_MS)
-        etcd_say(trouble);
-    if (node->etcd != NULL)
-        conn_close(node->etcd);
-    node->etcd_sent = 0;
-    node->etcds[node->etcd_at].n = 0; /* it may be elsewhere the next time */
-    /* Before this node was ready, etcd may be starting, too. */
-    node->etcd_away[node->etcd_at] = node->was_ready ? trouble : NULL;
-    node->etcd_next = node->now + 2 * TICK_MS;
+/* Return a write's payload or a listing's prefix. */
+static struct slice request_body(const struct request *request,
+                                 struct buf *buffer) {
+    if (request_is_from_peer(request))
+        return request->origin_body;
+    return client_encode_request(request->origin, buffer);
 }
 
-/* Sends a call. swap: puts node->next there, by way of an etcd that answers.
-   Who only looks asks one after the other, and so notices who is away. */
-static void etcd_call(bool swap) {
-    struct buf b = {0};
+/* Execute a request here. If the partition is not ready for it, it stays
+ * NEW. */
+static void request_execute(struct partition *partition,
+                            struct request *request) {
+    if (!partition_can_serve_reads(partition))
+        return;
+    if (request->kind != REQUEST_READ && requests_are_over_budget())
+        return;
+    if (request->kind == REQUEST_WRITE &&
+        partition_is_transferring_leadership(partition))
+        return;
 
-    for (unsigned i = 0; i <= node->etcd_count; i++) {
-        node->etcd_at = (node->etcd_at + 1) % node->etcd_count;
-        if (!swap || !node->etcd_away[node->etcd_at])
-            break;
+    request->outcome.log_generation = partition->log.generation;
+    switch (request->kind) {
+    case REQUEST_READ:
+        read_evaluate(&partition->log, request);
+        break;
+    case REQUEST_WRITE:
+        write_execute(partition, request,
+                      request_body(request, &node->write_buffer));
+        break;
+    case REQUEST_LIST:
+        list_execute(partition, request,
+                     request_body(request, &node->write_buffer));
+        break;
     }
-    node->etcd_swaps = swap;
-    node->etcd = endpoint_connect(&node->etcds[node->etcd_at], ETCD, NODES_MAX);
-    if (node->etcd == NULL) { /* or its name is being looked up */
-        etcd_failed("cannot be reached");
+}
+
+/* Try to execute or forward a NEW request. It is forwarded at most one hop. */
+static void request_dispatch(struct partition *partition,
+                             struct request *request) {
+    const struct replica_set *replicas = partition->replicas;
+    bool belongs_here = request_belongs_here(partition, request);
+    bool uses_links = !belongs_here || request->kind == REQUEST_WRITE;
+
+    /* Waiting for its turn does not count toward a request's timeout. */
+    if (request->is_bulk && uses_links && bulk_must_wait(partition)) {
+        request->deadline = node->now + REQUEST_TIMEOUT_MS;
         return;
     }
-    view_text(node->next, &node->text);
-    buf_print(&b,
-              "{\"compare\":[{\"key\":\"" ETCD_KEY "\",\"target\":\"MOD\","
-              "\"mod_revision\":\"%" PRIu64 "\"}],\"failure\":[" ETCD_GET
-              "],\"success\":[{\"request_put\":{\"key\":\"" ETCD_KEY
-              "\",\"value\":\"",
-              swap ? node->revision : INT64_MAX);
-    base64_encode(&b, swap ? buf_slice(&node->text) : nothing);
-    buf_text(&b, "\"}}," ETCD_GET "]}");
-    buf_print(&node->etcd->out,
-              "POST /v3/kv/txn HTTP/1.0\r\nContent-Length: %zu\r\n\r\n", b.n);
-    buf_add(&node->etcd->out, b.p, b.n);
-    buf_free(&b);
-    conn_touch(node->etcd);
-    node->etcd_sent = node->now;
-}
+    if (belongs_here) {
+        request_execute(partition, request);
+    } else if (!request_is_from_peer(request)) {
+        /* A read tries each replica in turn, starting with the leader. */
+        unsigned attempt = request->forwarding.attempts++;
+        unsigned rank =
+            request->kind == REQUEST_READ ? attempt % replicas->count : 0;
 
-/* etcd has told the view. What this node wanted to put there does not count
-   before: two nodes could each make a view 7. The others get it with the next
-   heartbeat, at once. An older one than that in force is not taken, but noted:
-   so the next change takes its place. */
-static void etcd_answer(struct slice body) {
-    struct slice value = {0}, revision = {0};
-
-    node->etcd_sent = 0;
-    node->etcd_heard = node->now;
-    node->etcd_next = node->now + VIEW_MS;
-    json_next(&body, "mod_revision", &revision);
-    json_next(&body, "value", &value);
-    node->text.n = 0;
-    base64_decode(&node->text, value);
-    struct view *v = view_parse(buf_slice(&node->text));
-    if (v == NULL && node->view == NULL)
-        give_up(1, "this etcd does not know the cluster of %s: see README.md",
-                node->flags.data);
-    bool ours =
-        v != NULL && (node->view == NULL || v->cluster.id == node->cluster.id);
-    node->etcd_away[node->etcd_at] = ours ? NULL : "has lost the view";
-    etcd_say(node->etcd_away[node->etcd_at]);
-    if (ours) /* else nothing is put there: who has all, only that view knows */
-        slice_number(revision, 10, &node->revision);
-    view_adopt(v, node->revision);
-}
-
-/* etcd has closed the connection: its answer is there, or not. */
-static void etcd_read(struct conn *c) {
-    struct slice in = buf_slice(&c->in);
-
-    while (in.n > 0 && in.p[in.n - 1] == '\n')
-        in.n--;
-    if (in.n > 12 && memcmp(in.p + 8, " 200", 4) == 0 &&
-        memcmp(in.p + in.n - 2, "]}", 2) == 0) /* else it was cut short */
-        etcd_answer(in);
-    else
-        etcd_failed(in.n == 0 ? "cannot be reached"
-                              : "has no leader, or is something else");
-}
-
-/* Sees to it that the view is what it should be: in etcd, if there is one. */
-static void etcd_step(void) {
-    bool looks = !node->etcd_swaps && node->etcd_away[node->etcd_at];
-    uint64_t end = node->etcd_sent + (looks ? ETCD_MS / 4 : ETCD_MS);
-
-    if (node->etcd_sent != 0 && (node->etcd == NULL || node->now > end))
-        etcd_failed("does not answer");
-    if (node->etcd_sent != 0 ||
-        (node->etcd_trouble != NULL && node->now < node->etcd_next))
-        return; /* it has not answered yet, or is away */
-    bool swap = view_next();
-    if (node->etcd_count > 0 && (swap || node->now >= node->etcd_next)) {
-        if (swap && !node->known)
-            node_save("new"); /* before a view can name this node */
-        etcd_call(swap);
-    } else if (swap) {
-        view_adopt(node->next, 0);
-        node->next = NULL;
+        request_forward(request, replicas->slots[rank]);
     }
 }
 
-/* ------------------------------------------------------------------- Clients
- *
- * What comes from a client, and what it is answered. Nothing is large here: of
- * a body there is a block at a time, and of a value that goes out as well.
- * While a block is stored its client is not read, conn_events(), and the next
- * one is fetched when the last one has gone out, client_step().
- *
- * What is larger than a block has pieces, so that it takes little memory, and
- * nothing small waits long behind it: records like others, in the same
- * partition, under names that nobody can ask for. The record under the key
- * itself, LARGE, comes last and says which pieces these are. So it is the one
- * point at which the write happens.
- *
- * If the leader dies meanwhile, the next one is sent the piece that was under
- * way, and the upload goes on; only if that was the LARGE record is the client
- * told 504. A client that sends nothing for STALL_MS is cut off. What it has
- * left unfinished is deleted after a minute, uploads_clean(), and so are the
- * pieces of a value that was replaced: who still reads it then loses its
- * connection.
- */
+/* ---- The life of a request. */
 
-/* What a client is told in more than one place. */
-static const char no_match[] = "412 condition fails: GET the key for its ETag";
-static const char no_room[] = "has a full disk: delete keys, or make room";
-static const char no_value[] = "500 damaged: store it anew, or restore it";
-static const char no_answer[] = "503 who has this key cannot answer: try again";
-static const char unknown[] = "504 outcome unknown: it is done once, or never";
+/* Return true if starting over cannot make a write take effect twice. Storing a
+ * chunk twice is harmless. */
+static bool request_can_retry(const struct request *request) {
+    if (request->kind != REQUEST_WRITE || request->is_chunk)
+        return true;
+    return request->state == REQUEST_NEW || request->state == REQUEST_EVALUATED;
+}
 
-/* Begins an answer: all but its body, which has so many bytes. What it alone
-   has to say was put into node->fields. The status has no words behind it: they
-   are optional, and a refusal has its reason in the body. */
-static void answer_head(struct conn *c, unsigned status, struct slice type,
-                        uint64_t length) {
-    node->answers[status]++;
-    if (node->flags.debug)
-        say("debug", "request %.*s status=%u", (int)c->http.line.n,
-            (const char *)c->http.line.p, status);
-    buf_text(&c->out, "HTTP/1.1 ");
-    buf_number(&c->out, status, 10, 1);
-    buf_text(&c->out, node->date);
-    buf_add(&c->out, node->fields.p, node->fields.n);
-    node->fields.n = 0;
-    if (status != 204 && status != 304) {
-        buf_text(&c->out, "\r\nContent-Type: ");
-        buf_add(&c->out, type.p, type.n);
-        buf_text(&c->out, "\r\nContent-Length: ");
-        buf_number(&c->out, length, 10, 1);
+/* Return true if what a request is waiting for can no longer happen. */
+static bool request_is_invalidated(const struct partition *partition,
+                                   const struct request *request) {
+    const struct conn *link = request->forwarding.link;
+
+    switch (request->state) {
+    case REQUEST_NEW:
+        return false;
+    case REQUEST_EVALUATED:
+        return request->outcome.log_generation != partition->log.generation;
+    case REQUEST_APPENDED:
+        /* We cannot miss a truncation, because the log stays short for at least
+         * one iteration, and we check in every iteration. */
+        return !partition_is_replica(partition) ||
+               partition->log.last_version < request->outcome.version;
+    case REQUEST_FORWARDED:
+        if (link == NULL ||
+            !replica_set_contains(partition->replicas, link->remote.slot))
+            return true;
+
+        /* A write keeps waiting for an unreachable node, since 504 is the only
+         * alternative. */
+        return request_can_retry(request) &&
+               peer_is_unreachable(link->remote.slot);
     }
-    if (!c->http.keep || node->stopping != 0)
-        buf_text(&c->out, "\r\nConnection: close");
-    else if (c->http.minor == 0)
-        buf_text(&c->out, "\r\nConnection: keep-alive");
-    buf_text(&c->out, "\r\n\r\n");
+    return false;
 }
 
-/* The request is done with, and the next one may be read. */
-static void answer_over(struct conn *c) {
-    conn_touch(c);
-    c->ending |= !c->http.keep || node->stopping != 0;
-    c->state = HEADS;
-    c->in.at += c->body;
-    c->body = c->head.n = c->key.n = 0;
-    c->upload = c->at = 0;
-    buf_drop(&c->in);
-    buf_free(&c->page);
+/* Return true if a read's response should wait, because we are short of time
+ * or the origin has not received our earlier output yet. */
+static bool request_is_throttled(const struct request *request) {
+    size_t size = request->outcome.entry.size;
+
+    if (size == 0)
+        return false;
+    if (requests_are_over_budget())
+        return true;
+    return size > BULK_MIN_BYTES &&
+           conn_unsent_bytes(request->origin) >= OUTPUT_MAX;
 }
 
-/* Answers, and is done. */
-static void answer(struct conn *c, unsigned status, const char *type,
-                   struct slice body) {
-    answer_head(c, status, slice_of(type), body.n);
-    if (c->http.method != HEAD)
-        buf_add(&c->out, body.p, body.n);
-    answer_over(c);
+/* Rules 2 and 3. Return true if a request's outcome may be revealed. */
+static bool request_outcome_is_final(const struct partition *partition,
+                                     const struct request *request) {
+    if (!partition_is_active(partition))
+        return false;
+    if (partition->log.commit_version < request->outcome.version)
+        return false;
+
+    /* A committed write stays committed, so it needs no lease. */
+    if (request->state == REQUEST_APPENDED)
+        return true;
+    return request->state == REQUEST_EVALUATED &&
+           partition_can_serve_reads(partition);
 }
 
-/* Answers with a refusal: a line that says why, and what to do. What is still
-   to come of the body is not waited for. */
-static void refuse(struct conn *c, const char *refusal) {
-    unsigned status = (unsigned)atoi(refusal);
-
-    c->http.keep &= c->last;
-    if (status == 405)
-        buf_print(&node->fields, "\r\nAllow: %s", strstr(refusal, "GET"));
-    if (status == 503)
-        buf_text(&node->fields, "\r\nRetry-After: 1");
-    node->text.n = 0;
-    buf_print(&node->text, "%s\n", refusal + 4);
-    answer(c, status, "text/plain", buf_slice(&node->text));
-}
-
-static void answer_etag(uint64_t version) {
-    buf_text(&node->fields, "\r\nETag: \"");
-    buf_number(&node->fields, version, 16, 16);
-    buf_text(&node->fields, "\"");
-}
-
-/* A piece of a value goes out, or all of it, from c->at on, up to c->end. */
-static void client_send(struct conn *c, struct slice piece) {
-    uint64_t skip = c->at % BLOCK, n = min(piece.n - skip, c->end - c->at);
-
-    buf_add(&c->out, piece.p + skip, (size_t)n);
-    c->at += n;
-    if (c->at == c->end)
-        answer_over(c);
-}
-
-/* Answers with a value, or as much of it as was asked for. The pieces of a
-   large one follow. */
-static void answer_value(struct conn *c, const struct record *r) {
-    const struct http *h = &c->http;
-    uint64_t size = r->kind == LARGE ? get64(r->value.p + 8) : r->value.n;
-    uint64_t first = 0, end = size;
-    unsigned status = 200;
-    struct slice type =
-        r->type.n > 0 ? r->type : slice_of("application/octet-stream");
-
-    if (h->if_match.p != NULL && !etag_listed(h->if_match, r->version, false)) {
-        refuse(c, no_match);
-        return;
-    }
-    if (etag_listed(h->if_none_match, r->version, true))
-        status = 304;
-    else if (h->range.p != NULL && h->if_range.p == NULL && h->method == GET)
-        status = range_parse(h->range, size, &first, &end);
-    if (status == 416) {
-        buf_print(&node->fields, "\r\nContent-Range: bytes */%" PRIu64, size);
-        refuse(c, "416 the range is past the end: see Content-Range");
-        return;
-    }
-    if (status == 206)
-        buf_print(&node->fields,
-                  "\r\nContent-Range: bytes %" PRIu64 "-%" PRIu64 "/%" PRIu64,
-                  first, end - 1, size);
-    buf_text(&node->fields, "\r\nAccept-Ranges: bytes");
-    answer_etag(r->version);
-    answer_head(c, status, type, end - first);
-    c->at = first;
-    c->end = status == 304 || h->method == HEAD ? first : end;
-    if (r->kind != LARGE || c->at == c->end) {
-        client_send(c, r->value);
-        return;
-    }
-    c->state = SENDS;
-    c->upload = get64(r->value.p);
-}
-
-/* ---- What comes. */
-
-/* Joins what has come of a body, up to a block. NULL, or why it is refused: of
-   chunks each counts as soon as its size is there, and uploads_clean() deletes
-   what was stored before. */
-static const char *client_body(struct conn *c) {
-    struct http *h = &c->http;
-    uint8_t *p = c->in.p + c->in.at;
-    size_t raw = c->body, n = 1; /* with the lines between chunks */
-
-    while (n > 0 && !c->last && c->body < BLOCK) {
-        struct slice rest = slice_skip(buf_slice(&c->in), raw);
-
-        if (h->length > node->flags.max_value - c->at - c->body)
-            return "413 the value is over -maxValue: see GET /";
-        if (h->length > 0) {
-            n = (size_t)min(min(rest.n, h->length), BLOCK - c->body);
-            if (raw != c->body)
-                memmove(p + c->body, rest.p, n);
-            c->body += n;
-            h->length -= n;
-            c->last = h->length == 0 && !h->chunked;
-        } else {
-            ssize_t line = chunk_begins(rest, c->at + c->body == 0, &h->length);
-
-            if (line < 0)
-                return "400 the chunks of the body are malformed";
-            n = (size_t)line;
-            c->last = n > 0 && h->length == 0;
-        }
-        raw += n;
-    }
-    if (raw != c->body) {
-        memmove(p + c->body, p + raw, c->in.n - c->in.at - raw);
-        c->in.n -= raw - c->body;
-    }
-    return NULL;
-}
-
-/* What a request says, as the node gets it that does it: of a listing the
-   prefix; of a write If-Match and If-None-Match, a line each, and the record,
-   without a version as yet. It is there until the next one is made. */
-static struct slice client_asks(const struct conn *c) {
-    const struct http *h = &c->http;
-    struct slice match = h->if_match, none = h->if_none_match;
-    struct record r = {.kind = h->method == DELETE ? DELETION : VALUE,
-                       .key = buf_slice(&c->key)};
-    struct buf *b = &node->record;
-    uint8_t name[PIECE_NAME], large[16];
-
-    if (h->method <= HEAD)
-        return c->state == LISTS ? r.key : nothing;
-    if (r.kind == VALUE && /* curl -d says this, and means nothing */
-        !slice_is_nocase(h->type, "application/x-www-form-urlencoded"))
-        r.type = h->type;
-    if (r.kind == VALUE)
-        r.value = (struct slice){c->in.p + c->in.at, c->body};
-    if (c->upload != 0 && c->body > 0) {
-        r.kind = PIECE;
-        r.key = piece_name(c->upload, c->at / BLOCK, name);
-        match = none = r.type = nothing;
-    } else if (c->upload != 0) {
-        r.kind = LARGE;
-        put64(large, c->upload);
-        put64(large + 8, c->at);
-        r.value = (struct slice){large, sizeof large};
-    }
-    b->n = 0;
-    buf_add(b, match.p, match.n);
-    buf_text(b, "\n");
-    buf_add(b, none.p, none.n);
-    buf_text(b, "\n");
-    record_add(b, &r);
-    return buf_slice(b);
-}
-
-/* ---- What a request has come to. */
-
-/* What a client's request has come to: a status; a version, or where a listing
-   goes on; a record, keys, or a refusal. It is answered, or it goes on. */
-static void client_answer(struct conn *c, unsigned status, uint64_t version,
-                          struct slice body) {
-    struct record r;
-
-    c->busy = false;
-    conn_touch(c);
-    if (c->state == SENDS) {
-        if (record_parse(body, &r) && r.value.n > c->at % BLOCK)
-            client_send(c, r.value);
-        else
-            conn_close(c); /* too early: the rest cannot be had */
-    } else if (status > 404) {
-        refuse(c, (const char *)body.p);
-    } else if (c->state == LISTS) {
-        buf_add(&c->page, body.p, body.n);
-        for (size_t i = 0; i < body.n; i++)
-            c->limit -= body.p[i] == '\n';
-        c->http.cursor = version;
-        if (version == 0) /* that was all */
-            c->limit = 0;
-    } else if (c->upload != 0 && c->body > 0) { /* a piece was stored */
-        c->at += c->body;
-        c->in.at += c->body;
-        c->body = 0;
-        buf_drop(&c->in);
-    } else if (record_parse(body, &r)) {
-        answer_value(c, &r);
-    } else {
-        if (c->http.method == PUT || c->http.method == POST)
-            answer_etag(version);
-        answer(c, status, "text/plain", nothing);
-    }
-}
-
-/* ------------------------------------------------------------------ Requests
- *
- * A request on a key is done here if this node may, and else by another one. It
- * is looked at again in each turn until it is answered:
- *
- *   FRESH    what is the newest record of the key here, and may it be written?
- *            It stays so while the epoch is not open, a lease is missing, the
- *            lead is about to move, or pieces of large values are ahead of it
- *   DECIDED  the answer is known: it is true once that record is settled, and
- *            this node has its leases
- *   WRITTEN  a record was appended: the answer is true once it is settled
- *   SENT     another node was asked
- *
- * A read asks any replica. A write asks the leader, and again only if that has
- * said that it did not take it; else nobody knows, and the client is told so.
- * The pieces of a large value are the exception: they may be stored twice. So
- * if the lead moves, a write that is FRESH goes to the new leader, and one that
- * is WRITTEN is 504 if this node goes out, or had to cut it off. What nobody
- * answers for WAIT_MS is 503, or 504 if a write was begun. If the client's
- * connection breaks its request is forgotten, conn_free(), but not what was
- * written by then.
- *
- * The way of a write that comes to a follower, from its first byte:
- *
- *   there        client_step() has its body; request_try() passes it on
- *   leader       request_take() begins it; write_decide() appends the record,
- *                and part_spread() sends it to all others
- *   others       part_fed() appends it, and part_step() says so: HAVE
- *   leader       part_settle() finds that all have it, and request_reply()
- *                sends the answer back
- *   there        request_done() gives it to the client
- *
- * A large value is many such writes, which key_step() begins; the idea is told
- * at "Clients".
- */
-
-/* A refusal that names a node. It is there until the next one. */
-static const char *refusal_naming(unsigned place, const char *status,
-                                  const char *what) {
-    snprintf(node->refusal, sizeof node->refusal, "%s %s %s", status,
-             node->view->members[place].name, what);
-    return node->refusal;
-}
-
-/* Why nobody answers for a partition. */
-static const char *part_refusal(const struct part *part) {
-    for (unsigned i = 0; i < part->share->count; i++)
-        if (peer_silent(part->share->holders[i]))
-            return refusal_naming(
-                part->share->holders[i], "503",
-                "does not answer this node: start it, or mend the network; if "
-                "it is lost for good, see DELETE in GET /, with ?force");
-    return no_answer;
-}
-
-/* Tells whoever has asked what a request has come to: a status, 0 if nothing
-   was done; the version of what was written, or where a listing goes on; a
-   record, or keys, or, above 404, the refusal as a string. */
-static void request_reply(struct request *r, unsigned status, uint64_t version,
-                          struct slice body) {
-    if (r->from->kind == CLIENT)
-        client_answer(r->from, status, version, body);
-    else
-        frame_send(r->from, DONE, 0, 0, r->id, version, status, body);
-    r->from = NULL;
-}
-
-static void request_refuse(struct request *r, const char *refusal) {
-    struct slice text = {(const uint8_t *)refusal, strlen(refusal) + 1};
-
-    request_reply(r, (unsigned)atoi(refusal), 0, text);
-}
-
-/* ---- Rule 2, writing: here, if this node leads. */
-
-/* Why a record of a size is refused for lack of room. NULL: it is not. */
-static const char *part_full(const struct part *part, uint64_t size) {
-    for (unsigned i = 0; i < part->share->count; i++) {
-        unsigned place = part->share->holders[i];
-        bool full = place != node->me
-                        ? node->peers[place].flags & ALIVE_FULL
-                        : node->full || node->free < node->kept + size ||
-                              node->free < part->log.live;
-
-        if (full)
-            return refusal_naming(place, "507", no_room);
-    }
-    return NULL;
-}
-
-/* Whether a view that takes the lead from this node is on its way. New writes
-   wait, so that the next leader has all, or the longest log would keep the lead
-   here. Earlier ones are answered from here, once they are settled. */
-static bool part_yields(const struct part *part) {
-    return node->etcd_sent != 0 && node->now < node->etcd_sent + YIELD_MS &&
-           node->etcd_trouble == NULL &&
-           node->next->shares[part->number].holders[0] != node->me;
-}
-
-/* Appends a write to the log, which gives it its version; from here it goes to
-   all. NULL, or why it is not taken: then nothing has changed. */
-static const char *part_append(struct part *part, struct record *r) {
-    uint64_t last = part->log.last, epoch = part->share->epoch << 32;
-
-    record_stamp(r, last > epoch ? last + 1 : epoch | 1);
-    int error = log_append(&part->log, r, r->kind == DELETION);
-    if (error != 0)
-        return no_space(error) ? refusal_naming(node->me, "507", no_room)
-                               : "503 its leader's disk cannot write: mend it";
-    node->free -= min(node->free, r->all.n);
-    part_spread(part, r->all);
-    part_settle(part);
-    return NULL;
-}
-
-/* Why the leader does not take a write. NULL: it does. e: the newest record of
-   the key, settled or not; the conditions are about that. */
-static const char *write_refusal(const struct part *part, const struct entry *e,
-                                 uint64_t version, struct slice match,
-                                 struct slice none, const struct record *r) {
-    if (e != NULL && version == 0 && match.n + none.n > 0)
-        return no_value; /* who knows what is there? */
-    if ((match.n > 0 && (e == NULL || !etag_listed(match, version, false))) ||
-        (none.n > 0 && e != NULL && etag_listed(none, version, true)))
-        return no_match;
-    const struct upload *u = upload_of(&part->log, r);
-    if (r->kind == LARGE &&
-        (u == NULL || u->pieces != (get64(r->value.p + 8) + BLOCK - 1) / BLOCK))
-        return "503 a disk was full, or it came too slowly: try again";
-    return r->kind != DELETION ? part_full(part, r->all.n) : NULL;
-}
-
-/* The leader decides about a write, and appends its record. body: see
-   client_asks(). */
-static void write_decide(struct part *part, struct request *r,
-                         struct slice body) {
-    struct log *log = &part->log;
-    const struct entry *e = table_find(log, r->hash);
-    struct slice match, none;
+/* Respond with a request's outcome. If the value turns out to be corrupt and
+ * another replica could provide it, make the request NEW instead. */
+static void request_complete(struct partition *partition,
+                             struct request *request) {
+    const struct request_outcome *outcome = &request->outcome;
+    struct result result = {.status = outcome->status,
+                            .version = outcome->version};
     struct record record;
 
-    r->state = DECIDED;
-    r->refusal = no_answer; /* if the body is no write */
-    r->version = 0;
-    if (!slice_cut(&body, '\n', &match) || !slice_cut(&body, '\n', &none) ||
-        !record_parse(body, &record) || record.all.n != body.n)
-        return;
-    r->piece = record.kind == PIECE;
-    if (e == NULL || match.n > 0 || none.n > 0) /* 404 and 412 wait for that */
-        r->version = key_version(log, e);
-    r->status = e != NULL ? 204 : record.kind != DELETION ? 201 : 404;
-    r->refusal = write_refusal(part, e, r->version, match, none, &record);
-    if (r->refusal == NULL && r->status != 404) {
-        r->refusal = part_append(part, &record);
-        r->state = r->refusal == NULL ? WRITTEN : DECIDED;
-        r->version = record.version;
+    if (outcome->error != ERR_NONE) {
+        bool is_full = outcome->error == ERR_DISK_FULL;
+
+        request_fail(request, outcome->error,
+                     is_full ? outcome->full_disk_slot : NO_SLOT);
+    } else if (outcome->entry.size == 0) {
+        request_respond(request, result);
+    } else if (log_read(&partition->log, &outcome->entry, WHOLE_RECORD,
+                        &node->read_buffer, &record)) {
+        result.body = record.encoded;
+        request_respond(request, result);
+    } else if (partition->replicas->count > 1 &&
+               !request_is_from_peer(request)) {
+        request->state = REQUEST_NEW;
+    } else {
+        request_fail(request, ERR_CORRUPT_VALUE, NO_SLOT);
     }
-    struct upload *u = upload_of(log, &record);
-    if (r->refusal != NULL && u != NULL)
-        u->last = 0; /* all its pieces may go at once */
-    if (r->refusal != NULL && r->refusal != no_match)
-        r->version = 0; /* that is true at once */
 }
 
-/* Deletes what is left over of uploads, some pieces at a time: of those that
-   are the value of no key, a while after the last piece came, or after the
-   value was replaced; at once if the disk is full. */
-static void uploads_clean(struct part *part) {
-    struct log *log = &part->log;
-    struct record r = {.kind = DELETION};
+/* Return a replica that is unreachable, or NO_SLOT if there is none. */
+static unsigned
+partition_find_unreachable_replica(const struct partition *partition) {
+    for (unsigned rank = 0; rank < partition->replicas->count; rank++)
+        if (peer_is_unreachable(partition->replicas->slots[rank]))
+            return partition->replicas->slots[rank];
+    return NO_SLOT;
+}
 
-    if (log->last < log->left_out) { /* it leads by ?force: now it is all */
-        node->record.n = 0;
-        record_add(&node->record, &r);
-        part_append(part, &r);
+/* End a request with 503 if it certainly had no effect, and otherwise with
+ * 504. */
+static void request_give_up(const struct partition *partition,
+                            struct request *request) {
+    unsigned unreachable_slot = partition_find_unreachable_replica(partition);
+
+    if (!request_can_retry(request))
+        request_fail(request, ERR_OUTCOME_UNKNOWN, NO_SLOT);
+    else if (unreachable_slot != NO_SLOT)
+        request_fail(request, ERR_REPLICA_UNREACHABLE, unreachable_slot);
+    else
+        request_fail(request, ERR_UNAVAILABLE, NO_SLOT);
+}
+
+/* Advance a request as far as possible. It is done when its origin is NULL.
+ *
+ * We do not keep the body of a request from a peer, so we get only one chance
+ * to execute it. If that fails, we decline the request, and the peer
+ * retries. */
+static void request_step(struct request *request) {
+    struct partition *partition = &node->partitions[request->partition_id];
+    bool is_from_peer = request_is_from_peer(request);
+    bool can_dispatch = node->now >= request->forwarding.retry_at;
+
+    if (request_is_invalidated(partition, request)) {
+        if (!request_can_retry(request)) {
+            request_give_up(partition, request);
+            return;
+        }
+        request->state = REQUEST_NEW;
+        if (is_from_peer)
+            can_dispatch = false;
     }
-    for (size_t i = 0, n = 0; i < log->upload_count && n < 64;) {
-        struct upload *u = &log->uploads[i];
-        uint8_t name[PIECE_NAME];
-        uint64_t hash[2];
+    if (request->state == REQUEST_NEW && can_dispatch)
+        request_dispatch(partition, request);
+    if (request->origin == NULL)
+        return;
+    if (request->state == REQUEST_NEW && is_from_peer) {
+        request_respond(request, (struct result){.status = STATUS_DECLINED});
+        return;
+    }
 
-        if (u->key != 0 || (u->last > part->old && !part_full(part, BLOCK))) {
+    bool is_throttled = request_is_throttled(request);
+    if (!is_throttled && request_outcome_is_final(partition, request)) {
+        request_complete(partition, request);
+    } else if (node->now >= request->deadline) {
+        request_give_up(partition, request);
+    }
+    if (request->state == REQUEST_NEW || is_throttled)
+        node->loop.wants_fast_tick = true;
+}
+
+/* Start a request. If it cannot complete at once, queue a copy of it. */
+static void request_start(struct request *request) {
+    struct request_queue *queue = &node->requests;
+
+    request->deadline = node->now + REQUEST_TIMEOUT_MS;
+    request_step(request);
+    if (request->origin == NULL)
+        return;
+    queue->items = array_grow(queue->items, queue->count, sizeof *queue->items);
+    queue->items[queue->count++] = *request;
+    if (!request_is_from_peer(request))
+        request->origin->client.has_pending_request = true;
+}
+
+/* Advance all queued requests, and remove those that are done. */
+static void requests_step(void) {
+    struct request_queue *queue = &node->requests;
+    size_t kept = 0;
+
+    queue->sweep_started_at = now_ms();
+    for (size_t i = 0; i < queue->count; i++)
+        if (queue->items[i].origin != NULL)
+            request_step(&queue->items[i]);
+    for (size_t i = 0; i < queue->count; i++)
+        if (queue->items[i].origin != NULL)
+            queue->items[kept++] = queue->items[i];
+    queue->count = kept;
+}
+
+/* Drop all references to a connection that is being freed. A write that has
+ * been appended still takes effect, even if its client is gone. */
+static void requests_forget_conn(const struct conn *conn) {
+    for (size_t i = 0; i < node->requests.count; i++) {
+        struct request *request = &node->requests.items[i];
+
+        if (request->origin == conn)
+            request->origin = NULL;
+        if (request->forwarding.link == conn)
+            request->forwarding.link = NULL;
+    }
+}
+
+/* ---- Messages from other nodes. */
+
+/* Start a request that another node has forwarded. */
+static void handle_request(struct conn *link, const struct message *message) {
+    struct request request = {.partition_id = message->partition_id,
+                              .origin = link,
+                              .origin_body = message->body};
+
+    if (message->type == MESSAGE_LIST) {
+        request.kind = REQUEST_LIST;
+        request.origin_id = message->list.request_id;
+        request.list_cursor = message->list.cursor;
+        request.list_lines = message->list.lines;
+    } else {
+        request.kind =
+            message->type == MESSAGE_READ ? REQUEST_READ : REQUEST_WRITE;
+        request.origin_id = message->key_request.request_id;
+        request.hash = message->key_request.hash;
+    }
+    request_start(&request);
+}
+
+/* Return the request that awaits a RESULT, or NULL if it has ended. */
+static struct request *requests_find_forwarded(const struct conn *link,
+                                               uint64_t id) {
+    for (size_t i = 0; i < node->requests.count; i++) {
+        struct request *request = &node->requests.items[i];
+
+        if (request->state != REQUEST_FORWARDED || request->origin == NULL)
+            continue;
+        if (request->forwarding.link == link && request->forwarding.id == id)
+            return request;
+    }
+    return NULL;
+}
+
+/* Decode the RESULT for a request. Return false if it is malformed. */
+static bool result_decode(const struct request *request,
+                          const struct message *message,
+                          struct result *result) {
+    struct slice body = message->body;
+    struct slice status_text;
+    struct record record;
+
+    if (message->result.status >= STATUS_LIMIT)
+        return false;
+    result->status = (unsigned)message->result.status;
+    result->version = message->result.version;
+    result->body = body;
+    if (result_is_error(result))
+        return slice_split(&body, ' ', &status_text) &&
+               slice_split(&body, '\0', &result->body);
+    if (request->kind == REQUEST_READ && result->status == 200)
+        return record_decode(body, &record);
+    return true;
+}
+
+/* Pass another node's result on to our client, or else start the request
+ * over. */
+static void handle_result(struct conn *link, const struct message *message) {
+    struct request *request =
+        requests_find_forwarded(link, message->result.request_id);
+    struct result result;
+
+    if (request == NULL)
+        return;
+    request->state = REQUEST_NEW;
+    if (!result_decode(request, message, &result) ||
+        result.status == STATUS_DECLINED)
+        return;
+
+    /* If one replica's copy is corrupt, another's may be intact. */
+    bool is_corrupt = result.status == error_table[ERR_CORRUPT_VALUE].status;
+    if (is_corrupt && request->forwarding.attempts <= CORRUPT_ATTEMPTS_MAX)
+        return;
+    request_respond(request, result);
+}
+
+/* ------------------------------------------------------------ HTTP responses
+ *
+ * A response is written straight into the client's output buffer, in this
+ * order: response_begin(), any extra headers, and response_finish(). Each
+ * header is written with the CR LF that precedes it.
+ */
+
+static bool client_keeps_connection(const struct client *client) {
+    return client->http.is_keep_alive && !node_is_stopping();
+}
+
+/* Write the status line and the headers that every response has. */
+static void response_begin(struct conn *conn, unsigned status) {
+    struct slice line = conn->client.http.request_line;
+
+    node->stats.responses[status]++;
+    if (node->flags.debug)
+        server_log("debug", "request %.*s status=%u", (int)line.len,
+                   (const char *)line.data, status);
+    buf_add_text(&conn->out, "HTTP/1.1 ");
+    buf_add_number(&conn->out, status, 10, 1);
+    buf_add_text(&conn->out, " \r\nCache-Control: no-cache\r\nDate: ");
+    buf_add_text(&conn->out, node->http_date);
+}
+
+static void response_add_etag(struct conn *conn, uint64_t version) {
+    buf_add_text(&conn->out, "\r\nETag: \"");
+    buf_add_number(&conn->out, version, 16, ETAG_DIGITS);
+    buf_add_text(&conn->out, "\"");
+}
+
+/* Write the remaining headers for a body of `length` bytes, and the empty
+ * line. */
+static void response_end_headers(struct conn *conn, unsigned status,
+                                 struct slice content_type, uint64_t length) {
+    struct buf *out = &conn->out;
+
+    if (status != 204 && status != 304) {
+        buf_add_text(out, "\r\nContent-Type: ");
+        buf_add_slice(out, content_type);
+        buf_add_text(out, "\r\nContent-Length: ");
+        buf_add_number(out, length, 10, 1);
+    }
+    if (!client_keeps_connection(&conn->client))
+        buf_add_text(out, "\r\nConnection: close");
+    else if (conn->client.http.minor_version == 0)
+        buf_add_text(out, "\r\nConnection: keep-alive");
+    buf_add_text(out, "\r\n\r\n");
+}
+
+/* Discard the part of the request body that is in the input buffer. */
+static void client_consume_body(struct conn *conn) {
+    conn->in.consumed += conn->client.body_bytes;
+    conn->client.body_bytes = 0;
+    buf_shrink(&conn->in);
+}
+
+/* The whole response has been queued. Get ready for the next request. */
+static void client_end_request(struct conn *conn) {
+    struct client *client = &conn->client;
+
+    if (!client_keeps_connection(client))
+        client->is_closing = true;
+    client->state = CLIENT_HEADERS;
+    client->headers.len = 0;
+    client->key.len = 0;
+    client->upload_id = 0;
+    client->value_offset = 0;
+    client->listing.prefix.len = 0;
+    buf_free(&client->listing.page);
+    client_consume_body(conn);
+    conn_schedule(conn);
+}
+
+/* Complete a response that has been begun, and end the request. */
+static void response_finish(struct conn *conn, unsigned status,
+                            const char *content_type, struct slice body) {
+    response_end_headers(conn, status, slice_of(content_type), body.len);
+    if (conn->client.http.method != HTTP_HEAD)
+        buf_add_slice(&conn->out, body);
+    client_end_request(conn);
+}
+
+/* Complete an error response that has been begun, and end the request. */
+static void response_finish_error(struct conn *conn, unsigned status,
+                                  struct slice message) {
+    struct buf line = {0};
+
+    /* We do not read the rest of the body, so the connection cannot be
+     * reused. */
+    if (!conn->client.is_body_complete)
+        conn->client.http.is_keep_alive = false;
+    if (status == 503)
+        buf_add_text(&conn->out, "\r\nRetry-After: 1");
+    buf_add_slice(&line, message);
+    buf_add_text(&line, "\n");
+    response_finish(conn, status, "text/plain", buf_slice(&line));
+    buf_free(&line);
+}
+
+/* Send a complete error response. See error_format() for `detail`. */
+static void respond_error(struct conn *conn, enum error error,
+                          const char *detail) {
+    unsigned status = error_table[error].status;
+    char message[MESSAGE_TEXT_MAX];
+
+    response_begin(conn, status);
+    if (error == ERR_METHOD_FOR_KEY)
+        buf_add_text(&conn->out, "\r\nAllow: GET, HEAD, PUT, POST, DELETE");
+    if (error == ERR_METHOD_FOR_PAGE)
+        buf_add_text(&conn->out, "\r\nAllow: GET, HEAD");
+    if (error == ERR_RANGE_NOT_SATISFIABLE)
+        buf_printf(&conn->out, "\r\nContent-Range: bytes */%s", detail);
+    error_format(message, error, detail);
+    response_finish_error(conn, status, slice_of(message));
+}
+
+/* Send an error response whose detail is a size in bytes. */
+static void respond_size_error(struct conn *conn, enum error error,
+                               uint64_t size) {
+    char detail[24];
+
+    snprintf(detail, sizeof detail, "%" PRIu64, size);
+    respond_error(conn, error, detail);
+}
+
+/* Send as much of the requested range as lies within `part`, which is a small
+ * value or the chunk of a large one that contains value_offset. */
+static void response_send_value_part(struct conn *conn, struct slice part) {
+    struct client *client = &conn->client;
+    uint64_t start = client->value_offset % CHUNK_SIZE;
+    uint64_t len =
+        min(part.len - start, client->value_end - client->value_offset);
+
+    if (len > 0)
+        buf_add(&conn->out, part.data + start, (size_t)len);
+    client->value_offset += len;
+    if (client->value_offset == client->value_end)
+        client_end_request(conn);
+}
+
+/* -------------------------------------------------------------- Large values
+ *
+ * A value of more than CHUNK_SIZE bytes is never held in memory or sent as a
+ * whole, because that would block the event loop and the links. The node that
+ * receives it picks a random upload id and stores it as several records:
+ *
+ *   Kind       Key                  Value
+ *   --------   ------------------   ------------------------
+ *   chunk      upload id, 0         the first 256 KiB
+ *   chunk      upload id, 1         the next 256 KiB
+ *   ...
+ *   manifest   the client's key     upload id and total size
+ *
+ * All of these are ordinary writes to the key's partition, so replication needs
+ * no special cases. The chunks are invisible until the manifest is committed,
+ * which makes the write atomic. An upload survives a change of leader, because
+ * a chunk can safely be sent again.
+ *
+ * A download reads the manifest and then one chunk after another. Each transfer
+ * buffers a single chunk, so a slow client only slows itself down.
+ *
+ * Chunks become garbage when their upload is abandoned or their value is
+ * replaced. The leader deletes them after a grace period of one to two times
+ * UPLOAD_GRACE_MS, which lets uploads and downloads in progress continue. A
+ * download that takes longer than that is disconnected.
+ */
+
+#define GARBAGE_CHUNKS_PER_TICK 64
+
+struct manifest {
+    uint64_t upload_id, size;
+};
+
+static struct manifest manifest_decode(const struct record *record) {
+    return (struct manifest){get64(record->value.data),
+                             get64(record->value.data + 8)};
+}
+
+/* Build the key of a chunk in `storage`, and return it. */
+static struct slice chunk_key(uint64_t upload_id, uint64_t number,
+                              uint8_t storage[CHUNK_KEY_SIZE]) {
+    put64(storage, upload_id);
+    put32(storage + 8, (uint32_t)number);
+    return (struct slice){storage, CHUNK_KEY_SIZE};
+}
+
+/* ---- Tracking uploads.
+ *
+ * Every log has a list of its uploads. Like the index, the list is derived from
+ * the records, so a new leader has it too. */
+
+/* Return the upload that a manifest, a chunk or a chunk's tombstone refers to,
+ * or NULL if there is none. */
+static struct upload *upload_find(const struct log *log,
+                                  const struct record *record) {
+    uint64_t id;
+
+    if (record->kind == RECORD_MANIFEST)
+        id = manifest_decode(record).upload_id;
+    else if (record->key.len == CHUNK_KEY_SIZE)
+        id = get64(record->key.data);
+    else
+        return NULL;
+    for (size_t i = 0; i < log->upload_count; i++)
+        if (log->uploads[i].id == id)
+            return &log->uploads[i];
+    return NULL;
+}
+
+static void upload_add_chunk(struct log *log, const struct record *chunk,
+                             bool is_duplicate) {
+    struct upload *upload = upload_find(log, chunk);
+    uint32_t number = get32(chunk->key.data + 8);
+
+    if (upload == NULL) {
+        log->uploads =
+            array_grow(log->uploads, log->upload_count, sizeof *upload);
+        upload = &log->uploads[log->upload_count++];
+        *upload = (struct upload){.id = get64(chunk->key.data)};
+    }
+    if (!is_duplicate)
+        upload->chunk_count++;
+    upload->chunk_end = (uint32_t)max(upload->chunk_end, number + 1);
+    upload->last_used_version = chunk->version;
+}
+
+/* A key's large value was replaced or deleted. Start its grace period. */
+static void upload_disown(struct log *log, uint64_t owner_hash,
+                          uint64_t version) {
+    for (size_t i = 0; i < log->upload_count; i++) {
+        struct upload *upload = &log->uploads[i];
+
+        if (upload->owner_hash == owner_hash) {
+            upload->owner_hash = 0;
+            upload->last_used_version = version;
+        }
+    }
+}
+
+/* Update the list for a record that is being indexed. `previous` is the entry
+ * that the record replaces, or NULL. */
+static void uploads_apply(struct log *log, const struct record *record,
+                          struct hash hash,
+                          const struct index_entry *previous) {
+    if (previous != NULL && previous->is_manifest)
+        upload_disown(log, hash.primary, record->version);
+    if (record->kind == RECORD_CHUNK) {
+        upload_add_chunk(log, record, previous != NULL);
+        return;
+    }
+    struct upload *upload = upload_find(log, record);
+    if (upload == NULL)
+        return;
+    if (record->kind == RECORD_MANIFEST) {
+        upload->owner_hash = hash.primary;
+    } else if (previous != NULL) {
+        /* A chunk was deleted. The upload goes away with its last one. */
+        upload->chunk_count--;
+        if (upload->chunk_count == 0)
+            *upload = log->uploads[--log->upload_count];
+    }
+}
+
+static uint64_t uploads_count_chunks(const struct log *log) {
+    uint64_t count = 0;
+
+    for (size_t i = 0; i < log->upload_count; i++)
+        count += log->uploads[i].chunk_count;
+    return count;
+}
+
+/* Return true if compaction must keep an overwritten record, because the list
+ * could not be rebuilt without it. That is the case for a manifest whose chunks
+ * still exist, and for the record that replaced it and began the grace period.
+ * `copied` is the key's latest entry in the compacted copy, or NULL. */
+static bool uploads_need_record(const struct log *log,
+                                const struct record *record,
+                                const struct index_entry *copied) {
+    if (record->kind == RECORD_MANIFEST && upload_find(log, record) != NULL)
+        return true;
+    return copied != NULL && copied->is_manifest;
+}
+
+/* ---- The leader's part: checking manifests and collecting garbage. */
+
+/* Return false if some chunks were collected before their manifest arrived. */
+static bool manifest_has_all_chunks(const struct log *log,
+                                    const struct record *manifest) {
+    const struct upload *upload = upload_find(log, manifest);
+    uint64_t size = manifest_decode(manifest).size;
+
+    return upload != NULL &&
+           upload->chunk_count == (size + CHUNK_SIZE - 1) / CHUNK_SIZE;
+}
+
+/* If a rejected record belongs to an upload, end that upload's grace period. */
+static void upload_abandon(struct log *log, const struct record *record) {
+    struct upload *upload = upload_find(log, record);
+
+    if (upload != NULL)
+        upload->last_used_version = 0;
+}
+
+static bool upload_is_garbage(const struct partition *partition,
+                              const struct upload *upload) {
+    if (upload->owner_hash != 0)
+        return false;
+
+    /* There is no grace period on a full disk. */
+    return upload->last_used_version <= partition->old_version ||
+           partition_find_full_disk(partition, CHUNK_SIZE) != NO_SLOT;
+}
+
+/* Delete a few chunks that are garbage, starting from the end of each
+ * upload. */
+static void uploads_collect_garbage(struct partition *partition) {
+    struct log *log = &partition->log;
+    unsigned deleted = 0;
+    size_t i = 0;
+
+    while (i < log->upload_count && deleted < GARBAGE_CHUNKS_PER_TICK) {
+        struct upload *upload = &log->uploads[i];
+        uint8_t storage[CHUNK_KEY_SIZE];
+
+        if (!upload_is_garbage(partition, upload)) {
             i++;
             continue;
         }
-        r.key = piece_name(u->id, --u->end, name);
-        log_hash(part->number, r.key, hash);
-        if (table_find(log, hash) == NULL)
+        /* Deleting the last chunk moves another upload into position i. */
+        upload->chunk_end--;
+        struct slice key = chunk_key(upload->id, upload->chunk_end, storage);
+        if (index_find(&log->index, index_hash(partition->id, key)) == NULL)
             continue;
-        node->record.n = 0;
-        record_add(&node->record, &r);
-        if (part_append(part, &r) != NULL) {
-            u->end++;
+        if (leader_append_tombstone(partition, key) != 0) {
+            upload->chunk_end++;
             return;
         }
-        n++; /* with its last piece the upload is gone */
+        deleted++;
     }
 }
 
-/* ---- Rule 3, reading: here, if this node is a replica. */
+/* ---- The part of the node that talks to the client. */
 
-/* Whether requests_step() began so long ago that the others wait for the next
-   turn: reading may be slow, and heartbeats are due. */
-static bool requests_late(void) {
-    return now_ms() > node->reading + BEAT_MS;
+/* Return true if a client's next request on its partition concerns a chunk. An
+ * upload that has no more data to store is ready for its manifest. */
+static bool transfer_is_at_chunk(const struct client *client) {
+    if (client->upload_id == 0)
+        return false;
+    return client->state == CLIENT_DOWNLOAD || client->body_bytes > 0;
 }
 
-/* Finds now what a read answers later, when that record is settled. */
-static void read_decide(struct log *log, struct request *r) {
-    const struct entry *e = table_find(log, r->hash);
-
-    r->status = e != NULL ? 200 : 404;
-    r->found = e != NULL ? *e : (struct entry){0};
-    e = requests_late() ? NULL : e; /* no time to read: log->last will do */
-    r->version = log->settled == log->last ? 0 : key_version(log, e);
-    r->state = DECIDED;
+/* Build the key of the chunk that a client is at in `storage`, and return
+ * it. */
+static struct slice transfer_chunk_key(const struct client *client,
+                                       uint8_t storage[CHUNK_KEY_SIZE]) {
+    return chunk_key(client->upload_id, client->value_offset / CHUNK_SIZE,
+                     storage);
 }
 
-/* Answers with the keys of a partition that have a prefix, from a hash on, as
-   many as fit, and are found in a millisecond. A piece is no key. One that is
-   there all the time is listed once, whatever is written meanwhile, since its
-   hash stays the same. */
-static void list_reply(struct part *part, struct request *r,
-                       struct slice prefix) {
-    struct log *log = &part->log;
-    uint32_t at = table_seek(log, r->hash[0], 0);
-    uint64_t began = now_ms(), from = r->hash[0], next = from;
-    struct buf *b = &node->text;
-    struct record record;
+/* Redirect a request for a client's key to the current chunk of its value, if
+ * the value is large. Start an upload if the body does not fit in one chunk. */
+static void transfer_prepare_request(struct client *client,
+                                     struct request *request) {
+    uint8_t storage[CHUNK_KEY_SIZE];
 
-    b->n = 0;
-    for (; at < log->total && r->hash[1] > 0 && b->n < BLOCK &&
-           (next == from || now_ms() == began); /* it must get on */
-         at++) {
-        const struct entry *e = &log->table[at];
-
-        if (e->size == 0)
-            continue;
-        if (!log_read(log, e, false, &record)) {
-            request_refuse(r, no_answer);
-            return;
-        }
-        next = e->hash + 1;
-        if (record.kind == PIECE || record.key.n < prefix.n ||
-            memcmp(record.key.p, prefix.p, prefix.n) != 0)
-            continue;
-        if (--r->hash[1] > 0)
-            key_encode(b, record.key);
-        else
-            next = e->hash; /* the next page has this one: see list_step() */
-        buf_text(b, "\n");
-    }
-    /* On with the next partition; 0: that was the last. */
-    if (at >= log->total && r->hash[1] > 0)
-        next = (UINT64_MAX / node->partitions + 1) * (part->number + 1);
-    request_reply(r, 200, next, buf_slice(b));
-}
-
-/* ---- At another node. */
-
-/* Asks another node; if it cannot be asked, this is tried again soon. But not
-   when the time is nearly up: a write might be begun, and nobody would know. */
-static void request_send(struct request *r, unsigned to) {
-    struct conn *c = node->peers[to].links[LOGS];
-
-    r->again = node->now + 10;
-    if (peer_silent(to) || !c || !c->up || node->now + BEAT_MS > r->until)
+    if (request->kind == REQUEST_WRITE && !client->is_body_complete &&
+        client->upload_id == 0)
+        client->upload_id = random_id();
+    if (!transfer_is_at_chunk(client))
         return;
-    r->id = ++node->request_ids;
-    r->to = c;
-    r->state = SENT;
-    frame_send(c, PASS_READ + r->kind, r->partition, 0, r->id, r->hash[0],
-               r->hash[1], client_asks(r->from));
+    request->is_chunk = true;
+    request->is_bulk = true;
+    request->hash =
+        index_hash(request->partition_id, transfer_chunk_key(client, storage));
 }
 
-/* Whether a request may be begun anew: nothing was done yet, or it does no harm
-   if that is done twice. */
-static bool request_again(const struct request *r) {
-    return r->state < WRITTEN || r->kind != WRITE || r->piece;
-}
+/* Encode the next write of an upload. `payload` describes the client's write as
+ * if the buffered part of the body were the whole value. The preconditions and
+ * the content type apply only to the manifest. */
+static void upload_encode_write(struct buf *out, const struct client *client,
+                                struct write_payload payload) {
+    uint8_t key[CHUNK_KEY_SIZE], manifest[MANIFEST_SIZE];
 
-/* Whether what a request relied on is gone: the log by which it was decided,
-   its own record, or the node that was to do it. A cut log stays short for a
-   turn at least: so this sees it. */
-static bool request_lost(const struct request *r) {
-    const struct part *part = &node->parts[r->partition];
-    const struct share *share = part->share;
+    if (transfer_is_at_chunk(client)) {
+        struct record chunk = {.kind = RECORD_CHUNK,
+                               .key = transfer_chunk_key(client, key),
+                               .value = payload.record.value};
 
-    if (r->state == DECIDED)
-        return r->serial != part->log.serial;
-    if (r->state == WRITTEN)
-        return !share_has(share, node->me) || part->log.last < r->version;
-    return r->state == SENT &&
-           (r->to == NULL || !share_has(share, r->to->place) ||
-            (request_again(r) && peer_silent(r->to->place)));
-}
-
-/* ---- From the beginning to the answer. */
-
-/* Whether pieces of large values, and listings, wait for their turn: all else
-   would wait behind them. They and the copy of a log take turns of 64 ms. */
-static bool pieces_wait(const struct part *part) {
-    size_t most = node->now & 64 ? READ_SIZE + RECORD_MAX : READ_SIZE / 2;
-    unsigned sent = 0; /* to other nodes */
-
-    for (unsigned i = 1; i < part->count; i++)
-        if (part->followers[i].to != NULL &&
-            conn_unsent(part->followers[i].to) > most)
-            return true;
-    for (size_t i = 0; i < node->waiting_count && sent < PIECES_MAX; i++)
-        sent += node->waiting[i].state == SENT && node->waiting[i].large;
-    return sent >= PIECES_MAX;
-}
-
-/* Begins with a request, or passes it on. Writes and listings are the leader's.
-   For a read the replicas are asked, the leader first, if this node is none, or
-   its log is damaged, or it lacks a lease. */
-static void request_try(struct part *part, struct request *r) {
-    const struct share *share = part->share;
-    bool passed = r->from->kind != CLIENT, here = part_leads(part);
-    unsigned choice = r->kind == READ ? share->count : 1;
-
-    if (r->kind == READ) {
-        /* Another replica may have a record or a lease that this one lacks; but
-           while the epoch is closed nobody can answer. */
-        bool lacks =
-            part->log.rotten || (part->state == OPEN && !part_answers(part));
-
-        here = share_has(share, node->me) &&
-               (!lacks || passed || share->count == 1);
+        payload = (struct write_payload){.record = chunk};
+    } else {
+        put64(manifest, client->upload_id);
+        put64(manifest + 8, client->value_offset);
+        payload.record.kind = RECORD_MANIFEST;
+        payload.record.value = (struct slice){manifest, sizeof manifest};
     }
-    if (r->large && (!here || r->kind == WRITE) && pieces_wait(part)) {
-        r->until = node->now + WAIT_MS;
-        return;
-    }
-    if (!here && !passed)
-        request_send(r, share->holders[r->tries++ % choice]);
-    if (!here || !part_answers(part) || (r->kind != READ && requests_late()) ||
-        (r->kind == WRITE && part_yields(part)))
-        return;
-    r->serial = part->log.serial;
-    if (r->kind == READ)
-        read_decide(&part->log, r);
-    else if (r->kind == WRITE)
-        write_decide(part, r, passed ? r->body : client_asks(r->from));
+    write_payload_encode(out, &payload);
+}
+
+/* A chunk has been committed. Make space for the next one. */
+static void upload_handle_chunk_stored(struct conn *conn) {
+    conn->client.value_offset += conn->client.body_bytes;
+    client_consume_body(conn);
+}
+
+/* Send a chunk that has been read. If it could not be read, it is too late for
+ * an error status, so we disconnect the client. */
+static void download_handle_chunk(struct conn *conn,
+                                  const struct result *result) {
+    uint64_t start = conn->client.value_offset % CHUNK_SIZE;
+    struct record chunk;
+
+    if (record_decode_prefix(result->body, &chunk) && chunk.value.len > start)
+        response_send_value_part(conn, chunk.value);
     else
-        list_reply(part, r, passed ? r->body : client_asks(r->from));
-}
-
-/* The answer is known, and true; but if the record is damaged, another replica
-   may have it. */
-static void request_answer(struct part *part, struct request *r) {
-    struct record record = {0};
-
-    if (r->refusal != NULL)
-        request_refuse(r, r->refusal);
-    else if (r->found.size == 0 || /* there is no value to be sent */
-             log_read(&part->log, &r->found, true, &record))
-        request_reply(r, r->status, r->version, record.all);
-    else if (part->share->count > 1 && r->from->kind == CLIENT)
-        r->state = FRESH;
-    else
-        request_refuse(r, no_value);
-}
-
-/* Looks at a request; once it has its answer, r->from is NULL. What another
-   node has passed on is begun with once only, since its body is gone then: if
-   that does not work, or what it relied on is lost, the other node is told that
-   it was not taken. A client's own begins anew, if nobody can have done it. */
-static void request_step(struct request *r) {
-    struct part *part = &node->parts[r->partition];
-
-    if (r->from == NULL)
-        return;
-    bool passed = r->from->kind != CLIENT, lost = request_lost(r);
-    if (lost && !request_again(r)) {
-        request_refuse(r, unknown); /* nobody here will ever know */
-        return;
-    }
-    if (lost)
-        r->state = FRESH;
-    if (r->state == FRESH && !(lost && passed) && node->now >= r->again)
-        request_try(part, r);
-    if (r->state == FRESH && passed && r->from != NULL)
-        request_reply(r, 0, 0, nothing); /* it is not taken */
-    if (r->from == NULL)
-        return;
-    bool room = r->found.size == 0 ||
-                (!requests_late() && (r->found.size <= READ_SIZE ||
-                                      conn_unsent(r->from) < UNSENT_MAX));
-    if (room && part->state == OPEN && part->log.settled >= r->version &&
-        (r->state == WRITTEN || (r->state == DECIDED && part_answers(part))))
-        request_answer(part, r);
-    else if (node->now >= r->until)
-        request_refuse(r, request_again(r) ? part_refusal(part) : unknown);
-    node->soon |= r->state == FRESH || !room;
-}
-
-/* Does a request, or has it looked at again in the next turns. */
-static void request_begin(struct request *r) {
-    r->until = node->now + WAIT_MS;
-    request_step(r);
-    if (r->from == NULL)
-        return;
-    node->waiting =
-        array_room(node->waiting, node->waiting_count, sizeof *node->waiting);
-    node->waiting[node->waiting_count++] = *r;
-    r->from->busy = true;
-}
-
-static void requests_step(void) {
-    size_t kept = 0;
-
-    node->reading = now_ms();
-    for (size_t i = 0; i < node->waiting_count; i++)
-        request_step(&node->waiting[i]);
-    for (size_t i = 0; i < node->waiting_count; i++)
-        if (node->waiting[i].from != NULL)
-            node->waiting[kept++] = node->waiting[i];
-    node->waiting_count = kept;
-}
-
-/* A node has passed a request on. */
-static void request_take(struct conn *c, const struct frame *f) {
-    struct request r = {.kind = (enum request_kind)(f->type - PASS_READ),
-                        .from = c,
-                        .id = f->a,
-                        .body = f->body,
-                        .hash = {f->b, f->c},
-                        .partition = f->partition};
-
-    request_begin(&r);
-}
-
-/* A node has answered a request that was passed to it. It is tried again
-   after 0, not taken, after a bad record, and some times after 500, damaged. */
-static void request_done(struct conn *c, const struct frame *f) {
-    const unsigned status = (unsigned)f->c;
-    struct request *r = NULL;
-    struct record record;
-
-    for (size_t i = 0; i < node->waiting_count && r == NULL; i++)
-        if (node->waiting[i].state == SENT && node->waiting[i].id == f->a &&
-            node->waiting[i].to == c && node->waiting[i].from != NULL)
-            r = &node->waiting[i];
-    if (r == NULL)
-        return; /* its client had no patience */
-    r->state = FRESH;
-    if (status != 0 && (status != 500 || r->tries > 2 * HOLDERS_MAX) &&
-        (status <= 404 || memchr(f->body.p, '\0', f->body.n) != NULL) &&
-        (status != 200 || r->kind != READ || record_read(f->body, &record)))
-        request_reply(r, status, f->b, f->body);
+        conn_close(conn);
 }
 
 /* -------------------------------------------------------------------- Routes
  *
- * What a client can ask, beside keys. First a short function for each text,
- * then the table of paths: a new one needs a line there, with its text or the
- * function that makes it, and one in help_text(). Then the way of a request
- * from its first byte: client_head() has the head checked by request_refusal(),
- * client_step() gathers the body, and client_do() answers with a text of the
- * table, or begins a request on a key, key_step(), which is done at "Requests".
+ * The path "/" and all paths that begin with "/_" are reserved. Most of them
+ * are pages that this node renders from what it knows, without contacting any
+ * other. To add a page, write its function, and list it in page_table and in
+ * help_text.
  */
 
-#define OWNERS "/_nodes/"        /* and a key */
-#define LEAVE  "/_nodes/delete/" /* and the name of a node */
+#define REPLICAS_PATH     "/_nodes/"        /* Followed by a key. */
+#define DECOMMISSION_PATH "/_nodes/delete/" /* Followed by a node's name. */
 
-/* All that can be asked; $ stands for this node's address. */
-static void help_text(struct buf *b) {
-    static const char help[] =
-        "estoraje: any node answers for any key.\n\n"
-        "curl -T FILE $/photo.jpg  # stores a file\n"
-        "curl -d hello $/greeting  # stores a value\n"
-        "curl $/greeting  # reads it; -I: its size and ETag\n"
-        "curl -r 0-99 $/photo.jpg  # reads a part of it\n"
-        "curl -X DELETE $/greeting  # deletes it\n"
-        "curl -X PUT -d 1 -H 'If-None-Match: *' $/lock  # if absent\n"
-        "curl -X PUT -d 2 -H 'If-Match: \"ETAG\"' $/lock  # if unchanged\n"
-        "curl '$/?list&prefix=ph&limit=99'  # keys; Link: the next page\n"
-        "curl '$/greeting?stale'  # what this very node has\n"
-        "$/_ring  # a page for browsers: the cluster, as it lives\n"
-        "curl $/_cluster_status  # the nodes, and what they have\n"
-        "curl $/_nodes/greeting  # which nodes have a key, leader first\n"
-        "curl $/_nodes_discovery  # the nodes; _plain: those alive\n"
-        "curl -X DELETE $/_nodes/delete/NAME  # takes a node out\n"
-        "curl -X DELETE '$/_nodes/delete/NAME?force'  # though data is lost\n"
-        "curl $/_ready  # 200 when it serves; /_health: when it runs\n"
-        "curl $/_metrics  # figures for Prometheus\n\n"
-        "A key has up to 1024 bytes; a _ in front of it is %5F.\n";
-    struct slice text, rest = slice_of(help);
+/* ---- Pages. */
 
-    while (slice_next(&rest, '$', &text)) {
-        buf_add(b, text.p, text.n);
-        if (rest.n > 0)
-            buf_print(b, "http://%s:%u", node->self.host, node->self.port);
+/* Each $ stands for this node's URL. */
+static const char help_text[] =
+    "estoraje: any node answers for any key.\n\n"
+    "curl -T FILE $/photo.jpg  # stores a file\n"
+    "curl -d hello $/greeting  # stores a value\n"
+    "curl $/greeting  # reads it; -I: its size and ETag\n"
+    "curl -r 0-99 $/photo.jpg  # reads a part of it\n"
+    "curl -X DELETE $/greeting  # deletes it\n"
+    "curl -X PUT -d 1 -H 'If-None-Match: *' $/lock  # if absent\n"
+    "curl -X PUT -d 2 -H 'If-Match: \"ETAG\"' $/lock  # if unchanged\n"
+    "curl '$/?list&prefix=ph&limit=99'  # keys; Link: the next page\n"
+    "curl '$/greeting?stale'  # what this very node has\n"
+    "$/_ring  # a page for browsers: the cluster, as it lives\n"
+    "curl $/_cluster_status  # the nodes, and what they have\n"
+    "curl $/_nodes/greeting  # which nodes have a key, leader first\n"
+    "curl $/_nodes_discovery  # the nodes; _plain: those alive\n"
+    "curl -X DELETE $/_nodes/delete/NAME  # takes a node out\n"
+    "curl -X DELETE '$/_nodes/delete/NAME?force'  # though data is lost\n"
+    "curl $/_ready  # 200 when it serves; /_health: when it runs\n"
+    "curl $/_metrics  # figures for Prometheus\n\n"
+    "A key has up to 1024 bytes; a _ in front of it is %5F.\n";
+
+static void render_help(struct buf *out) {
+    for (const char *c = help_text; *c != '\0'; c++) {
+        if (*c == '$')
+            buf_printf(out, "http://%s:%u", node->self.host, node->self.port);
+        else
+            buf_add(out, c, 1);
     }
-    buf_print(b, "A value: up to %" PRIu64 " bytes.\n", node->flags.max_value);
+    buf_printf(out, "A value: up to %" PRIu64 " bytes.\n",
+               node->flags.max_value);
 }
 
-/* What is wrong, but does not keep the node from serving. */
-static void ready_text(struct buf *b) {
-    unsigned n = node->etcd_count, answer = 0;
+static void render_health(struct buf *out) {
+    buf_add_text(out, "ok\n");
+}
 
-    buf_text(b, "ready\n");
-    for (unsigned i = 0; i < n; i++)
-        answer += node->etcd_away[i] == NULL;
-    for (unsigned i = 0; i < n; i++)
-        if (node->etcd_away[i] != NULL)
-            buf_print(b,
-                      "degraded: etcd %s:%u %s; %u of %u answer, and %u must, "
-                      "or the cluster cannot change: see README.md\n",
-                      node->etcds[i].host, node->etcds[i].port,
-                      node->etcd_away[i], answer, n, n / 2 + 1);
-    for (unsigned i = 0; i < NODES_MAX; i++) {
-        const char *name = node->view->members[i].name;
-        const char *trouble = node->peers[i].figures.trouble;
+static void render_etcd_problems(struct buf *out) {
+    const struct etcd *etcd = &node->etcd;
+    unsigned working_count = 0;
 
-        if (node->view->members[i].id == 0)
+    for (unsigned i = 0; i < etcd->server_count; i++)
+        if (etcd->servers[i].problem == ETCD_OK)
+            working_count++;
+    for (unsigned i = 0; i < etcd->server_count; i++) {
+        const struct etcd_server *server = &etcd->servers[i];
+
+        if (server->problem == ETCD_OK)
             continue;
-        if (peer_silent(i))
-            buf_print(b, "degraded: node %s is silent: start it\n", name);
-        else if (*trouble != '\0')
-            buf_print(b, "degraded: disk of %s %s: see README\n", name,
-                      trouble);
+        buf_printf(out,
+                   "degraded: etcd %s:%u %s; %u of %u answer, and %u must, or "
+                   "the cluster cannot change: see README.md\n",
+                   server->endpoint.host, server->endpoint.port,
+                   etcd_problem_texts[server->problem], working_count,
+                   etcd->server_count, etcd->server_count / 2 + 1);
     }
 }
 
-static const char *member_status(unsigned place) {
-    return peer_silent(place)
-               ? "Down"
-               : status_names[min(node->view->members[place].status, LEAVING)];
-}
+/* List the problems anywhere in the cluster that do not stop us from
+ * serving. */
+static void render_ready(struct buf *out) {
+    buf_add_text(out, "ready\n");
+    render_etcd_problems(out);
+    for (unsigned slot = 0; slot < NODES_MAX; slot++) {
+        const char *disk_problem = node->peers[slot].report.disk_problem;
 
-static void status_json(struct buf *b) {
-    const struct view *v = node->view;
-    unsigned moving = 0, has[NODES_MAX] = {0}, leads[NODES_MAX] = {0};
-    char comma = '[';
-
-    for (unsigned i = 0; i < v->cluster.partitions; i++) {
-        const struct share *share = &v->shares[i];
-
-        moving += share->count != node->copies ||
-                  memcmp(share->holders, node->ring + i * node->copies,
-                         node->copies) != 0;
-        leads[share->holders[0]]++;
-        for (unsigned k = 0; k < share->count; k++)
-            has[share->holders[k]]++;
-    }
-    buf_print(b,
-              "{\"name\":\"%s\",\"epoch\":%" PRIu64 ",\"replicas\":%u,"
-              "\"partitions\":%u,\"moving\":%u,\"nodes\":",
-              node->flags.name, v->number, v->cluster.replicas,
-              v->cluster.partitions, moving);
-    for (unsigned i = 0; i < NODES_MAX; i++) {
-        const struct member *m = &v->members[i];
-        const struct figures *f = &node->peers[i].figures;
-
-        if (m->id == 0)
+        if (!member_exists(&node->view->members[slot]))
             continue;
-        buf_print(b,
-                  "%c{\"name\":\"%s\",\"host\":\"%s:%u\",\"peer\":\"%s:%u\","
-                  "\"zone\":\"%s\",\"status\":\"%s\",\"alive\":%s,"
-                  "\"partitions\":%u,\"leads\":%u,\"keys\":%" PRIu64
-                  ",\"bytes\":%" PRIu64 "}",
-                  comma, m->name, m->host, m->port, m->host, m->peer_port,
-                  m->zone, member_status(i), peer_silent(i) ? "false" : "true",
-                  has[i], leads[i], f->keys, f->bytes);
-        comma = ',';
+        if (peer_is_unreachable(slot))
+            buf_printf(out, "degraded: node %s is silent: start it\n",
+                       member_name(slot));
+        else if (disk_problem[0] != '\0')
+            buf_printf(out, "degraded: disk of %s %s: see README\n",
+                       member_name(slot), disk_problem);
     }
-    buf_text(b, "],\"leaders\":"); /* of each partition */
-    for (unsigned i = 0; i < v->cluster.partitions; i++)
-        buf_print(b, "%c\"%s\"", i == 0 ? '[' : ',',
-                  v->members[v->shares[i].holders[0]].name);
-    buf_text(b, "]}\n");
 }
 
-/* The partition of a key, and its hash. */
-static unsigned key_hash(const struct buf *key, uint64_t hash[2]) {
-    ring_hash(key->p, key->n, node->cluster.secret, hash);
-    return ring_partition(hash[0], node->partitions);
+/* Return a member's status as clients see it. */
+static const char *member_public_status(unsigned slot) {
+    const struct member *member = &node->view->members[slot];
+
+    if (peer_is_unreachable(slot))
+        return "Down";
+    return member_status_names[member_is_leaving(member) ? MEMBER_LEAVING
+                                                         : member->status];
 }
 
-/* Tells the API addresses of the nodes that have a key, the leader first. */
-static void replicas_json(struct buf *b, const struct buf *key) {
-    uint64_t hash[2];
-    const struct share *share = &node->view->shares[key_hash(key, hash)];
+static void render_member_status(struct buf *out, unsigned slot) {
+    const struct member *member = &node->view->members[slot];
+    const struct node_report *report = &node->peers[slot].report;
+    unsigned replica_count = 0, leader_count = 0;
 
-    for (unsigned i = 0; i < share->count; i++) {
-        const struct member *m = &node->view->members[share->holders[i]];
+    for (unsigned i = 0; i < node->partition_count; i++) {
+        const struct replica_set *set = &node->view->replica_sets[i];
 
-        buf_print(b, "%c\"%s:%u\"", i == 0 ? '[' : ',', m->host, m->port);
+        if (replica_set_contains(set, slot))
+            replica_count++;
+        if (set->slots[0] == slot)
+            leader_count++;
     }
-    buf_text(b, "]\n");
+    buf_printf(out,
+               "{\"name\":\"%s\",\"host\":\"%s:%u\",\"peer\":\"%s:%u\","
+               "\"zone\":\"%s\",\"status\":\"%s\",\"alive\":%s,"
+               "\"partitions\":%u,\"leads\":%u,"
+               "\"keys\":%" PRIu64 ",\"bytes\":%" PRIu64 "}",
+               member->name, member->host, member->port, member->host,
+               member->peer_port, member->zone, member_public_status(slot),
+               peer_is_unreachable(slot) ? "false" : "true", replica_count,
+               leader_count, report->keys, report->bytes);
 }
 
-static void nodes_json(struct buf *b) {
-    for (unsigned i = 0; i < NODES_MAX; i++) {
-        const struct member *m = &node->view->members[i];
+static void render_member_address(struct buf *out, unsigned slot) {
+    const struct member *member = &node->view->members[slot];
 
-        if (m->id != 0)
-            buf_print(b,
-                      "%c{\"Name\":\"%s\",\"Host\":\"%s:%u\","
-                      "\"ApiHost\":\"%s:%u\",\"Status\":\"%s\"}",
-                      b->n == 0 ? '[' : ',', m->name, m->host, m->peer_port,
-                      m->host, m->port, member_status(i));
+    buf_printf(out,
+               "{\"Name\":\"%s\",\"Host\":\"%s:%u\",\"ApiHost\":\"%s:%u\","
+               "\"Status\":\"%s\"}",
+               member->name, member->host, member->peer_port, member->host,
+               member->port, member_public_status(slot));
+}
+
+/* Render a JSON array with one element for each member. */
+static void render_members(struct buf *out,
+                           void (*render)(struct buf *, unsigned slot)) {
+    const char *separator = "";
+
+    buf_add_text(out, "[");
+    for (unsigned slot = 0; slot < NODES_MAX; slot++) {
+        if (!member_exists(&node->view->members[slot]))
+            continue;
+        buf_add_text(out, separator);
+        render(out, slot);
+        separator = ",";
     }
-    buf_text(b, "]\n");
+    buf_add_text(out, "]");
 }
 
-static void nodes_plain(struct buf *b) {
-    for (unsigned i = 0; i < NODES_MAX; i++)
-        if (node->view->members[i].id != 0 && !peer_silent(i))
-            buf_print(b, "%s:%u\n", node->view->members[i].host,
-                      node->view->members[i].port);
+static void render_cluster_status(struct buf *out) {
+    const struct view *view = node->view;
+    unsigned moving_count = 0;
+
+    for (unsigned i = 0; i < node->partition_count; i++)
+        if (!replica_set_equals(&view->replica_sets[i], ring_slots(i),
+                                node->ring.replica_count))
+            moving_count++;
+    buf_printf(out,
+               "{\"name\":\"%s\",\"epoch\":%" PRIu64 ",\"replicas\":%u,"
+               "\"partitions\":%u,\"moving\":%u,\"nodes\":",
+               node->flags.name, view->number, view->cluster.replication_factor,
+               node->partition_count, moving_count);
+    render_members(out, render_member_status);
+    buf_add_text(out, ",\"leaders\":[");
+    for (unsigned i = 0; i < node->partition_count; i++)
+        buf_printf(out, "%s\"%s\"", i > 0 ? "," : "",
+                   member_name(view->replica_sets[i].slots[0]));
+    buf_add_text(out, "]}\n");
 }
 
-/* A figure in the text format of Prometheus. */
-static void gauge_text(struct buf *b, const char *name, const char *help,
-                       double value) {
-    buf_print(b,
-              "# HELP estoraje_%s %s\n# TYPE estoraje_%s gauge\n"
-              "estoraje_%s %.15g\n",
-              name, help, name, name, value);
+static void render_discovery(struct buf *out) {
+    render_members(out, render_member_address);
+    buf_add_text(out, "\n");
 }
 
-static void metrics_text(struct buf *b) {
-    const struct figures *has = &node->peers[node->me].figures;
+static void render_discovery_plain(struct buf *out) {
+    for (unsigned slot = 0; slot < NODES_MAX; slot++) {
+        const struct member *member = &node->view->members[slot];
 
-    gauge_text(b, "keys", "Keys that this node has.", (double)has->keys);
-    gauge_text(b, "bytes", "Bytes of their records.", (double)has->bytes);
-    gauge_text(b, "etcd_up", "Whether etcd answers, or is not needed.",
-               node->etcd_trouble == NULL);
-    gauge_text(b, "disk_full", "Whether only deletes are taken.", node->full);
-    gauge_text(b, "connections", "Of clients and nodes.", node->conn_count);
-    gauge_text(b, "longest_turn_seconds", "Of the loop; kept for a minute.",
-               (double)node->longest / 1000);
-    buf_text(b, "# HELP estoraje_http_requests_total Requests answered.\n"
-                "# TYPE estoraje_http_requests_total counter\n");
-    for (unsigned i = 0; i < STATUSES; i++)
-        if (node->answers[i] > 0)
-            buf_print(b,
-                      "estoraje_http_requests_total{code=\"%u\"} %" PRIu64 "\n",
-                      i, node->answers[i]);
+        if (member_exists(member) && !peer_is_unreachable(slot))
+            buf_printf(out, "%s:%u\n", member->host, member->port);
+    }
 }
 
-/* ---- A page for people, who rather look: the ring, the nodes, and where a key
- * is, asked for once a second. What is the same as before is not written anew:
- * screen readers read it out. */
+/* Render the addresses of a key's replicas as a JSON array, leader first. */
+static void render_replicas(struct buf *out, struct slice key) {
+    unsigned id = ring_partition(key_hash(key).primary, node->partition_count);
+    const struct replica_set *set = &node->view->replica_sets[id];
 
-static const char ring_page[] =
+    buf_add_text(out, "[");
+    for (unsigned rank = 0; rank < set->count; rank++) {
+        const struct member *member = &node->view->members[set->slots[rank]];
+
+        buf_printf(out, "%s\"%s:%u\"", rank > 0 ? "," : "", member->host,
+                   member->port);
+    }
+    buf_add_text(out, "]\n");
+}
+
+static void render_gauge(struct buf *out, const char *name, double value,
+                         const char *help) {
+    buf_printf(out, "# HELP estoraje_%s %s\n", name, help);
+    buf_printf(out, "# TYPE estoraje_%s gauge\n", name);
+    buf_printf(out, "estoraje_%s %.15g\n", name, value);
+}
+
+/* Render the metrics in Prometheus's text format. */
+static void render_metrics(struct buf *out) {
+    const struct node_report *report = &node->peers[node->my_slot].report;
+    const struct stats *stats = &node->stats;
+
+    render_gauge(out, "keys", (double)report->keys, "Keys that this node has.");
+    render_gauge(out, "bytes", (double)report->bytes,
+                 "Bytes of their records.");
+    render_gauge(out, "etcd_up", node->etcd.problem == ETCD_OK,
+                 "Whether etcd answers, or is not needed.");
+    render_gauge(out, "disk_full", node->disk.is_full,
+                 "Whether only deletes are taken.");
+    render_gauge(out, "connections", node->loop.conn_count,
+                 "Of clients and nodes.");
+    render_gauge(out, "longest_turn_seconds",
+                 (double)stats->longest_iteration_ms / 1000,
+                 "Of the loop; kept for a minute.");
+    buf_add_text(out, "# HELP estoraje_http_requests_total Requests answered.\n"
+                      "# TYPE estoraje_http_requests_total counter\n");
+    for (unsigned status = 0; status < STATUS_LIMIT; status++)
+        if (stats->responses[status] > 0)
+            buf_printf(
+                out, "estoraje_http_requests_total{code=\"%u\"} %" PRIu64 "\n",
+                status, stats->responses[status]);
+}
+
+/* A page for browsers, which polls /_cluster_status once a second. It replaces
+ * an element only if it has changed, so that screen readers stay quiet. */
+static const char ring_html[] =
     "<!DOCTYPE html><html lang=en><title>estoraje</title>\n"
     "<meta name=viewport content='width=device-width'>\n"
     "<meta name=color-scheme content='light dark'>\n"
@@ -4649,1210 +7297,2118 @@ static const char ring_page[] =
     "<script type=module>\n"
     "const [input, output, ring, table] =\n"
     "  document.querySelectorAll('input, output, svg, table')\n"
-    "const show = (e, html) => e.was != html && (e.innerHTML = e.was = html)\n"
+    "function show(element, html) {\n"
+    "  if (element.shown != html) element.innerHTML = element.shown = html\n"
+    "}\n"
     "const get = path => fetch(path, {signal: AbortSignal.timeout(3000)})\n"
-    "  .then(answer => answer.json())\n"
-    "async function look() {\n"
+    "  .then(response => response.json())\n"
+    "async function refresh() {\n"
     "  const {nodes, leaders} = await get('/_cluster_status')\n"
-    "  const colour = name =>\n"
+    "  const color = name =>\n"
     "    `oklch(57% .15 ${137 * nodes.findIndex(n => n.name == name)})`\n"
     "  show(table, '<tr><th>node<th>state<th>keys<th>bytes<th>leads' +\n"
     "    nodes.map(({name, status, keys, bytes, leads}) =>\n"
-    "      `<tr><th style='color: ${colour(name)}'>${name}\n"
+    "      `<tr><th style='color: ${color(name)}'>${name}\n"
     "        <td>${status}<td>${keys}<td>${bytes}<td>${leads}`).join(''))\n"
     "  show(ring, leaders.map((name, i) =>\n"
-    "    `<circle r=90 stroke='${colour(name)}' pathLength=${leaders.length}\n"
+    "    `<circle r=90 stroke='${color(name)}' pathLength=${leaders.length}\n"
     "      stroke-dasharray='.9 9999' stroke-dashoffset=${-i} />`).join(''))\n"
     "  const key = encodeURIComponent(input.value || 'greeting')\n"
     "  return `Its nodes, the leader first: ${await get('/_nodes/' + key)}`\n"
     "}\n"
+    "const failure = 'No answer: this is old.'\n"
     "for (;;) {\n"
-    "  show(output, await look().catch(() => 'No answer: this is old.'))\n"
-    "  await new Promise(wake => setTimeout(wake, 1000))\n"
+    "  show(output, await refresh().catch(() => failure))\n"
+    "  await new Promise(resolve => setTimeout(resolve, 1000))\n"
     "}\n"
     "</script>\n";
 
-static const struct route {
-    const char *path, *type;
-    bool early;                  /* it answers before there is a view, too */
-    const char *page;            /* what it answers, or... */
-    void (*text)(struct buf *b); /* ...who makes that */
-} routes[] = {
-    {"/", "text/plain", true, NULL, help_text},
-    {"/_health", "text/plain", true, "ok\n", NULL},
-    {"/_ready", "text/plain", false, NULL, ready_text},
-    {"/_metrics", "text/plain; version=0.0.4", true, NULL, metrics_text},
-    {"/_ring", "text/html; charset=utf-8", false, ring_page, NULL},
-    {"/_cluster_status", "application/json", false, NULL, status_json},
-    {"/_nodes_discovery", "application/json", false, NULL, nodes_json},
-    {"/_nodes_discovery_plain", "text/plain", false, NULL, nodes_plain},
-    {NULL, "application/json", false, NULL, NULL}, /* OWNERS, and keys */
+static void render_ring(struct buf *out) {
+    buf_add_text(out, ring_html);
+}
+
+/* How far startup must have come before a request can succeed. */
+enum requirement { NEEDS_NOTHING, NEEDS_MEMBERSHIP, NEEDS_READINESS };
+
+static const struct page {
+    const char *path, *content_type;
+    enum requirement requirement;
+    void (*render)(struct buf *out);
+} page_table[] = {
+    {"/", "text/plain", NEEDS_NOTHING, render_help},
+    {"/_health", "text/plain", NEEDS_NOTHING, render_health},
+    {"/_ready", "text/plain", NEEDS_READINESS, render_ready},
+    {"/_metrics", "text/plain; version=0.0.4", NEEDS_NOTHING, render_metrics},
+    {"/_ring", "text/html; charset=utf-8", NEEDS_MEMBERSHIP, render_ring},
+    {"/_cluster_status", "application/json", NEEDS_MEMBERSHIP,
+     render_cluster_status},
+    {"/_nodes_discovery", "application/json", NEEDS_MEMBERSHIP,
+     render_discovery},
+    {"/_nodes_discovery_plain", "text/plain", NEEDS_MEMBERSHIP,
+     render_discovery_plain},
 };
 
-/* The route of a path. The last one has no text: it stands for all others. */
-static const struct route *route_find(struct slice path) {
-    const struct route *r = routes;
-
-    while (r->path != NULL && !slice_is(path, r->path))
-        r++;
-    return r;
-}
-
-/* What can be said against a request on a key by its head alone. */
-static const char *key_refusal(const struct http *h, struct buf *key) {
-    size_t before = slice_begins(h->path, OWNERS) ? strlen(OWNERS) : 1;
-
-    if (!percent_decode(slice_skip(h->path, before), false, key) ||
-        key->n == 0 || key->n > KEY_MAX)
-        return "400 a key has 1 to 1024 bytes, and a % in it begins %XX";
-    if (!etags_fine(h->if_match) || !etags_fine(h->if_none_match))
-        return "400 a condition has * or entity tags, like \"0123\", \"4567\"";
-    if (h->method != PUT && h->method != POST)
-        return NULL;
-    if (h->span.p != NULL) /* RFC 9110, 14.5 */
-        return "400 Content-Range is of a part: send the whole value";
-    if (h->encoding.n > 0 && !slice_is_nocase(h->encoding, "identity"))
-        return "415 Content-Encoding is not kept: send the value without it";
-    return h->type.n > TYPE_MAX ? "400 shorten Content-Type to 127 bytes"
-                                : NULL;
-}
-
-/* What can be said against any request by its head alone. Decodes its key. */
-static const char *request_refusal(struct http *h, struct buf *key) {
-    bool root = slice_is(h->path, "/"), system = slice_begins(h->path, "/_");
-    bool leave = slice_begins(h->path, LEAVE) && h->method == DELETE;
-    bool reads = h->method <= HEAD;
-    const char *query = leave ? "force" : reads && !system ? "stale" : "";
-
-    if (h->method > CONNECT)
-        return "501 unknown method: use GET, HEAD, PUT, POST or DELETE";
-    if (h->method > DELETE || (!reads && root))
-        return root || system ? "405 use GET, HEAD"
-                              : "405 use GET, HEAD, PUT, POST, DELETE";
-    if (!reads && system && !leave)
-        return "403 /_ begins the system's paths: write the key as /%5F...";
-    if (reads && system && route_find(h->path)->path == NULL &&
-        !slice_begins(h->path, OWNERS))
-        return "404 no such path: GET / says which there are";
-    if (root)
-        return listing_parse(h, key)
-                   ? NULL
-                   : "400 a listing has prefix, limit (1 to 10000), cursor";
-    if (h->query.n > 0 && !slice_is(h->query, query))
-        return "400 unknown query parameter: see GET /";
-    return key_refusal(h, key);
-}
-
-/* ---- What needs more than a text. */
-
-/* Asks for the keys of the next partition, some at a time: list_reply(). Or
-   answers: after `limit` keys, a BLOCK, or LIST_MS. While there is no cursor it
-   asks, however late it is: an answer without one says that this was all. To
-   know that, it asks for one key more, of which there is only an empty line. */
-static void list_step(struct conn *c) {
-    const struct http *h = &c->http;
-
-    if (c->limit > 0 && c->page.n < BLOCK &&
-        (h->cursor == 0 || node->now <= c->since + LIST_MS)) {
-        struct request r = {
-            .kind = LIST, .from = c, .hash = {h->cursor, c->limit}};
-
-        r.large = true; /* many at once would hold up the other node */
-        r.partition = ring_partition(h->cursor, node->partitions);
-        request_begin(&r);
-        return;
-    }
-    if (h->cursor != 0) {
-        c->page.n -= c->limit == 0;
-        buf_text(&node->fields, "\r\nLink: </?list&prefix=");
-        key_encode(&node->fields, buf_slice(&c->key));
-        buf_print(&node->fields,
-                  "&limit=%" PRIu64 "&cursor=%016" PRIx64 ">; rel=\"next\"",
-                  h->limit, h->cursor);
-    }
-    answer(c, 200, "text/plain; charset=utf-8", buf_slice(&c->page));
-}
-
-/* Answers with what this very node has of a key, asked of nobody. */
-static void stale_answer(struct request *r) {
-    struct part *part = &node->parts[r->partition];
-
-    read_decide(&part->log, r);
-    if (!part->log.loaded || (r->found.size == 0 && part->state == NONE))
-        request_refuse(r, "503 this node does not have it: see /_nodes/KEY");
-    else
-        request_answer(part, r);
-    if (r->from != NULL) /* another node may have it, but is not asked */
-        request_refuse(r, no_value);
-}
-
-/* Does what is next for a request on a key: reads or writes it, or a part of
-   its value. */
-static void key_step(struct conn *c) {
-    const struct http *h = &c->http;
-    struct request r = {.kind = h->method <= HEAD ? READ : WRITE, .from = c};
-    uint8_t name[PIECE_NAME];
-
-    r.partition = key_hash(&c->key, r.hash);
-    if (r.kind == WRITE && !c->last && c->upload == 0)
-        c->upload = random_id(); /* it is more than a block */
-    r.piece = c->upload != 0 && (c->state == SENDS || c->body > 0);
-    r.large = r.piece || c->body > READ_SIZE;
-    if (r.piece)
-        log_hash(r.partition, piece_name(c->upload, c->at / BLOCK, name),
-                 r.hash);
-    if (h->query.n > 0)
-        stale_answer(&r);
-    else
-        request_begin(&r);
-}
-
-/* Why a node cannot be taken out without losing data. NULL: it can. Who lives
-   stays until others have all that it has. Who is silent is soon no replica any
-   more, if enough others are left. */
-static const char *leave_refusal(unsigned place) {
-    bool others = false;
-
-    for (unsigned i = 0; i < NODES_MAX; i++)
-        others |= i != place && node->view->members[i].id != 0 &&
-                  node->view->members[i].status < LEAVING &&
-                  node->peers[i].leaves < LEAVING && !peer_silent(i);
-    if (!others)
-        return "409 no other node could take over: stop it instead";
-    if (peer_silent(place) && view_uses(node->view, place))
-        return "409 it is silent: wait a while, bring it back, or say ?force";
+/* Return the page with this path, or NULL if there is none. */
+static const struct page *page_find(struct slice path) {
+    for (size_t i = 0; i < ARRAY_LENGTH(page_table); i++)
+        if (slice_equals(path, page_table[i].path))
+            return &page_table[i];
     return NULL;
 }
 
-/* Takes a node out of the cluster: the next view will say so, and the rest
-   follows. NULL, or why not. */
-static const char *leave_begin(const struct conn *c) {
-    const struct http *h = &c->http;
-    struct slice name = slice_skip(buf_slice(&c->key), strlen("delete/"));
-    struct slice secret = h->authorization, scheme = {0};
-    unsigned i = NODES_MAX;
+/* Return an unreachable replica that keeps us from catching up, or NO_SLOT. */
+static unsigned node_find_missing_replica(void) {
+    for (unsigned i = 0; i < node->partition_count; i++) {
+        const struct partition *partition = &node->partitions[i];
+        unsigned slot = partition_find_unreachable_replica(partition);
 
-    slice_cut(&secret, ' ', &scheme);
-    for (unsigned k = 0; k < NODES_MAX; k++) /* who is replaced is silent */
-        if (node->view->members[k].id != 0 &&
-            slice_is(name, node->view->members[k].name) &&
-            (i == NODES_MAX || peer_silent(k)))
-            i = k;
-    if (node->secret[0] != '\0' &&
-        (!slice_is_nocase(scheme, "Bearer") || !slice_is(secret, node->secret)))
-        return "403 this needs Authorization: Bearer SECRET, of -secretFile";
-    if (i == NODES_MAX)
-        return "404 no node has that name: see /_cluster_status";
-    bool force = h->query.n > 0 && peer_silent(i);
-    const char *refusal = force ? NULL : leave_refusal(i);
-    if (refusal == NULL)
-        node->peers[i].leaves = force ? FORCED : LEAVING;
-    return refusal;
-}
-
-/* ---- The way of a request. */
-
-/* Why this node does not have yet what it should have. */
-static const char *whole_refusal(void) {
-    for (unsigned i = 0; i < node->partitions; i++)
-        if (ring_wants(i, node->me) && node->parts[i].state < OPEN &&
-            part_refusal(&node->parts[i]) != no_answer)
-            return node->refusal;
-    return "503 this node catches up: try again later";
-}
-
-/* Why this node cannot serve. NULL: it can. */
-static const char *node_refusal(bool ready) {
-    return !node->loaded ? "503 this node reads its logs: try again later"
-           : node->me == NODES_MAX
-               ? "503 this node is not in the cluster yet: see its log"
-           : ready && !node->was_ready ? whole_refusal()
-           : ready && node->stopping != 0
-               ? "503 this node is stopping: ask another one"
-               : NULL;
-}
-
-/* A request has come, with its body, or with a block of that. */
-static void client_do(struct conn *c) {
-    const struct http *h = &c->http;
-    const struct route *route = route_find(h->path);
-    const char *refusal = node_refusal(route->text == ready_text);
-    bool leaves = slice_begins(h->path, LEAVE) && h->method == DELETE;
-    struct buf *text = &node->text;
-
-    if (!c->last && h->method != PUT && h->method != POST)
-        refusal = "413 only PUT and POST have a body: leave it out";
-    else if (route->early && h->query.n == 0)
-        refusal = NULL;
-    else if (refusal == NULL && leaves)
-        refusal = leave_begin(c);
-    if (refusal != NULL) {
-        refuse(c, refusal);
-    } else if (leaves) {
-        answer(c, 202, "text/plain", nothing);
-    } else if (route->path != NULL && h->query.n > 0) {
-        c->state = LISTS;
-        c->limit = h->limit + 1;
-        c->since = node->now;
-    } else if (route->path == NULL && !slice_begins(h->path, OWNERS)) {
-        key_step(c);
-    } else {
-        text->n = 0;
-        if (route->page != NULL)
-            buf_text(text, route->page);
-        else if (route->text != NULL)
-            route->text(text);
-        else
-            replicas_json(text, &c->key);
-        answer(c, 200, route->type, buf_slice(text));
+        if (slot != NO_SLOT && ring_assigns(i, node->my_slot) &&
+            !partition_is_active(partition))
+            return slot;
     }
+    return NO_SLOT;
 }
 
-/* Takes the head of the next request. false: more is needed. */
-static bool client_head(struct conn *c) {
-    const char *refusal = NULL;
+/* Check that this node meets a requirement. Set *detail if the error has
+ * one. */
+static enum error node_check_requirement(enum requirement requirement,
+                                         const char **detail) {
+    if (requirement == NEEDS_NOTHING)
+        return ERR_NONE;
+    if (!node->recovery.is_startup_done)
+        return ERR_RECOVERING;
+    if (node->my_slot == NO_SLOT)
+        return ERR_NOT_A_MEMBER;
+    if (requirement == NEEDS_MEMBERSHIP)
+        return ERR_NONE;
+    if (node->has_been_ready)
+        return node_is_stopping() ? ERR_STOPPING : ERR_NONE;
 
-    while (c->scanned == 0 && slice_begins(buf_slice(&c->in), "\r\n"))
-        c->in.at += 2; /* as some send behind a body (RFC 9112, 2.2) */
-    size_t n = http_head_end(buf_slice(&c->in), &c->scanned, &refusal);
-    if (n == 0 && refusal == NULL)
-        return false;
-    c->scanned = 0;
-    buf_add(&c->head, c->in.p + c->in.at, n);
-    c->in.at += n;
-    memset(&c->http, 0, sizeof c->http);
-    if (refusal == NULL)
-        refusal = http_parse(buf_slice(&c->head), &c->http);
-    c->http.keep &= refusal == NULL; /* who knows what follows */
-    c->state = BODIES;
-    c->last = c->http.length == 0 && !c->http.chunked;
-    if (refusal == NULL)
-        refusal = request_refusal(&c->http, &c->key);
-    if (refusal != NULL) {
-        client_body(c); /* it may be there already */
-        c->http.keep &= !c->http.expect;
-        refuse(c, refusal);
-    } else if (c->http.expect && c->in.n == c->in.at && !c->last &&
-               c->http.length <= node->flags.max_value) {
-        buf_text(&c->out, "HTTP/1.1 100 Continue\r\n\r\n");
+    unsigned missing_slot = node_find_missing_replica();
+    if (missing_slot == NO_SLOT)
+        return ERR_CATCHING_UP;
+    *detail = member_name(missing_slot);
+    return ERR_REPLICA_UNREACHABLE;
+}
+
+/* ---- Decommissioning a node. */
+
+static bool admin_is_authorized(const struct http *http) {
+    struct slice scheme, secret = http->authorization;
+
+    if (node->secret[0] == '\0')
+        return true;
+    return slice_split(&secret, ' ', &scheme) &&
+           slice_equals_nocase(scheme, "Bearer") &&
+           slice_equals(secret, node->secret);
+}
+
+/* Return the slot of the member with this name, or NO_SLOT. While a node is
+ * being replaced there are two, and we want the old, unreachable one. */
+static unsigned member_find_by_name(struct slice name) {
+    unsigned found = NO_SLOT;
+
+    for (unsigned slot = 0; slot < NODES_MAX; slot++) {
+        if (!member_exists(&node->view->members[slot]) ||
+            !slice_equals(name, member_name(slot)))
+            continue;
+        if (found == NO_SLOT || peer_is_unreachable(slot))
+            found = slot;
     }
-    return true;
+    return found;
 }
 
-/* Does what is next for a client, one request after the other, so that answers
-   keep their order. Whether there may be more to do at once. */
-static bool client_step(struct conn *c) {
-    const char *refusal;
+/* Return true if some live member other than `leaving_slot` is going to
+ * stay. */
+static bool member_has_successor(unsigned leaving_slot) {
+    for (unsigned slot = 0; slot < NODES_MAX; slot++) {
+        const struct member *member = &node->view->members[slot];
 
-    c->full = conn_unsent(c) >= (c->state == SENDS ? 1 : UNSENT_MAX);
-    if (c->full || c->busy || c->ending || c->dead)
-        return false;
-    if (c->state == HEADS)
-        return client_head(c);
-    if (c->state == SENDS)
-        key_step(c);
-    else if (c->state == LISTS)
-        list_step(c);
-    else if ((refusal = client_body(c)) != NULL)
-        refuse(c, refusal);
-    else if (c->last || c->body == BLOCK)
-        client_do(c);
-    else
-        return false;
-    c->full = c->state == LISTS && !c->busy; /* one partition a turn */
-    return !c->full;
-}
-
-/* ---- What comes from another node. */
-
-/* A connection from a node begins with who it is. */
-static bool hello_take(struct conn *c, const struct frame *f) {
-    if (f->type != HELLO || f->c != node_token() || f->partition >= LINKS) {
-        if (node->now >= node->warned + STALL_MS)
-            say("warning", "refused a node of another cluster or secret");
-        node->warned = node->now;
-        return false;
+        if (slot == leaving_slot || !member_exists(member) ||
+            peer_is_unreachable(slot))
+            continue;
+        if (!member_is_leaving(member) &&
+            node->peers[slot].requested_status < MEMBER_LEAVING)
+            return true;
     }
-    if (f->b != node->self.process)
-        return false; /* it wants the one that was here before */
-    c->id = f->a;
-    c->link = (enum link_kind)f->partition;
-    c->up = true;
-    for (unsigned i = 0; i < node->conn_count; i++) /* there is one only */
-        if (node->conns[i] != c && node->conns[i]->kind == PEER &&
-            node->conns[i]->id == c->id && node->conns[i]->link == c->link)
-            conn_close(node->conns[i]);
-    peer_linked(c);
-    return true;
+    return false;
 }
 
-/* false: this is no frame that should come here. */
-static bool frame_take(struct conn *c, const struct frame *f) {
-    if (node->view == NULL) /* this node knows nothing yet, and says nothing */
-        return false;
-    if (c->kind == PEER && c->id == 0)
-        return hello_take(c, f);
-    if (f->type == BEAT)
-        beat_answer(c, f);
-    else if (f->type == VIEW) /* the other node may be new in it */
-        view_adopt(view_parse(f->body), f->a);
-    else if (c->place == NODES_MAX || f->partition >= node->partitions)
-        return false;
-    else if (f->type == ALIVE)
-        beat_answered(c, f);
-    else if (f->type == ASK)
-        part_asked(c, f);
-    else if (f->type == HAVE)
-        part_acked(c, f);
-    else if (f->type >= PASS_READ && f->type <= PASS_LIST)
-        request_take(c, f);
-    else if (f->type == DONE)
-        request_done(c, f);
-    else
-        part_fed(c, f);
-    return true;
+/* Have our next proposal mark a member as leaving. A live member then hands
+ * over its partitions before it exits. An unreachable one must already have
+ * been evicted from all of them, unless the removal is forced. */
+static enum error admin_decommission(struct slice name, bool is_forced) {
+    unsigned slot = member_find_by_name(name);
+
+    if (slot == NO_SLOT)
+        return ERR_UNKNOWN_NODE;
+    bool is_unreachable = peer_is_unreachable(slot);
+    if (is_forced && is_unreachable) {
+        node->peers[slot].requested_status = MEMBER_FORCED;
+        return ERR_NONE;
+    }
+    if (!member_has_successor(slot))
+        return ERR_LAST_NODE;
+    if (is_unreachable && view_has_replicas_on(node->view, slot))
+        return ERR_NODE_HAS_DATA;
+    node->peers[slot].requested_status = MEMBER_LEAVING;
+    return ERR_NONE;
 }
 
-static void node_read(struct conn *c) {
-    struct frame f;
-    int got;
+/* ---- Routing and validating a request from its headers alone. */
 
-    while (!c->dead && (got = frame_next(c, &f)) != 0)
-        if (got < 0 || !frame_take(c, &f))
-            conn_close(c);
-    buf_drop(&c->in);
+static bool path_is_reserved(struct slice path) {
+    return slice_equals(path, "/") || slice_starts_with(path, "/_");
 }
 
-/* --------------------------------------------------------------- Starting up
+static enum route route_find(const struct http *http) {
+    if (!path_is_reserved(http->path))
+        return ROUTE_KEY;
+    if (http->method == HTTP_DELETE &&
+        slice_starts_with(http->path, DECOMMISSION_PATH))
+        return ROUTE_DECOMMISSION;
+    if (slice_starts_with(http->path, REPLICAS_PATH))
+        return ROUTE_REPLICAS;
+    if (slice_equals(http->path, "/") && http->query.len > 0)
+        return ROUTE_LISTING;
+    return ROUTE_PAGE;
+}
+
+static enum error route_check_method(enum route route,
+                                     const struct http *http) {
+    if (http->method == HTTP_UNKNOWN)
+        return ERR_UNKNOWN_METHOD;
+    if (http->method == HTTP_UNSUPPORTED)
+        return route == ROUTE_KEY ? ERR_METHOD_FOR_KEY : ERR_METHOD_FOR_PAGE;
+    if (http_is_read(http) || route == ROUTE_KEY || route == ROUTE_DECOMMISSION)
+        return ERR_NONE;
+    return slice_equals(http->path, "/") ? ERR_METHOD_FOR_PAGE
+                                         : ERR_RESERVED_PATH;
+}
+
+/* Return true if a request other than a listing has no query or a known one. */
+static bool route_accepts_query(enum route route, const struct http *http) {
+    if (http->query.len == 0)
+        return true;
+    if (route == ROUTE_DECOMMISSION)
+        return slice_equals(http->query, "force");
+    return route == ROUTE_KEY && http_is_read(http) &&
+           slice_equals(http->query, "stale");
+}
+
+static enum error route_check_headers(const struct http *http) {
+    if (!etag_list_is_valid(http->if_match) ||
+        !etag_list_is_valid(http->if_none_match))
+        return ERR_BAD_PRECONDITION;
+    if (!http_has_value(http))
+        return ERR_NONE;
+
+    /* Ignoring either of these would store something other than the value. */
+    if (http->content_range.data != NULL)
+        return ERR_CONTENT_RANGE;
+    if (http->content_encoding.len > 0 &&
+        !slice_equals_nocase(http->content_encoding, "identity"))
+        return ERR_CONTENT_ENCODING;
+    if (http->content_type.len > CONTENT_TYPE_MAX)
+        return ERR_CONTENT_TYPE_TOO_LONG;
+    return ERR_NONE;
+}
+
+/* Choose the route of a parsed request and validate the request. Decode its
+ * key, or the query if it is a listing. */
+static enum error route_request(struct client *client) {
+    const struct http *http = &client->http;
+
+    client->route = route_find(http);
+    enum error error = route_check_method(client->route, http);
+    if (error != ERR_NONE)
+        return error;
+    if (slice_equals(http->path, "/"))
+        return listing_parse_query(&client->listing, http->query)
+                   ? ERR_NONE
+                   : ERR_BAD_LISTING;
+    if (client->route == ROUTE_PAGE && page_find(http->path) == NULL)
+        return ERR_UNKNOWN_PATH;
+    if (!route_accepts_query(client->route, http))
+        return ERR_BAD_QUERY;
+
+    const char *prefix =
+        slice_starts_with(http->path, REPLICAS_PATH) ? REPLICAS_PATH : "/";
+    if (!percent_decode(&client->key, slice_skip(http->path, strlen(prefix)),
+                        URL_PATH))
+        return ERR_BAD_KEY;
+    if (client->key.len == 0 || client->key.len > KEY_MAX)
+        return ERR_BAD_KEY;
+    return route_check_headers(http);
+}
+
+/* ------------------------------------------------------------------- Clients
  *
- * First comes the command line, which can be refused without a trace; then the
- * directory, and with it who this node is; then the clients' port.
- * node_start(), the last function here, does it all in that order. The loop
- * reads the logs, finds the other nodes, and says "ready": node_tick().
+ * Each client connection handles one HTTP request at a time, so pipelined
+ * responses stay in order. client_step() drives it through these states:
+ *
+ *   HEADERS    Parse and validate the headers.
+ *   BODY       Buffer the body, and then execute the request. A large body is
+ *              stored one chunk at a time, all within this state.
+ *   DOWNLOAD   Read the next chunk whenever the previous one has been sent.
+ *   LISTING    Collect keys from one partition after another.
+ *
+ * Work on a partition is done by a struct request. The client is neither read
+ * nor stepped until the result arrives in client_handle_result(). A client that
+ * does not read its responses is paused in the same way, so its buffers cannot
+ * grow without bound.
  */
 
-/* ---- Flags: each is a field of struct flags, and a line in flag_table. */
+#define LIST_PAGE_MS 1000 /* After this long, a page ends early. */
 
-/* A word is letters, digits and .:-_ as it stands in the view; a number is at
-   least 1, and K, M or G may follow; a port may be 0. */
-enum flag_kind { TEXT, WORD, PORT, NUMBER, POWER, SWITCH };
+/* ---- Starting requests. */
 
-#define AT(field) offsetof(struct flags, field)
+/* Return the body of the client's current request, as the executing node needs
+ * it. For a write, this encodes a struct write_payload in `out`. */
+static struct slice client_encode_request(const struct conn *conn,
+                                          struct buf *out) {
+    const struct client *client = &conn->client;
+    const struct http *http = &client->http;
+
+    if (client->state == CLIENT_LISTING)
+        return buf_slice(&client->listing.prefix);
+    if (http_is_read(http))
+        return empty_slice;
+
+    struct write_payload payload = {
+        .if_match = http->if_match,
+        .if_none_match = http->if_none_match,
+        .record = {.kind = RECORD_TOMBSTONE, .key = buf_slice(&client->key)}};
+    if (http_has_value(http)) {
+        payload.record.kind = RECORD_VALUE;
+        payload.record.value =
+            (struct slice){buf_slice(&conn->in).data, client->body_bytes};
+
+        /* curl -d sends this type whatever the data is, so we ignore it. */
+        if (!slice_equals_nocase(http->content_type,
+                                 "application/x-www-form-urlencoded"))
+            payload.record.content_type = http->content_type;
+    }
+    out->len = 0;
+    if (client->upload_id != 0)
+        upload_encode_write(out, client, payload);
+    else
+        write_payload_encode(out, &payload);
+    return buf_slice(out);
+}
+
+/* Execute a ?stale read from our own log, without waiting for anything. */
+static void read_stale(struct request *request) {
+    struct partition *partition = &node->partitions[request->partition_id];
+
+    read_evaluate(&partition->log, request);
+    bool has_no_copy = partition->state == PARTITION_UNASSIGNED &&
+                       request->outcome.status == 404;
+    if (has_no_copy || !partition->log.is_indexed) {
+        request_fail(request, ERR_NO_LOCAL_COPY, NO_SLOT);
+        return;
+    }
+    request_complete(partition, request);
+
+    /* The value is corrupt, and we must not ask another replica. */
+    if (request->origin != NULL)
+        request_fail(request, ERR_CORRUPT_VALUE, NO_SLOT);
+}
+
+/* Start reading or writing the client's key, or the next chunk of its value. */
+static void client_start_key_request(struct conn *conn) {
+    struct client *client = &conn->client;
+    struct hash hash = key_hash(buf_slice(&client->key));
+    struct request request = {
+        .kind = http_is_read(&client->http) ? REQUEST_READ : REQUEST_WRITE,
+        .partition_id = ring_partition(hash.primary, node->partition_count),
+        .hash = hash,
+        .is_bulk = client->body_bytes > BULK_MIN_BYTES,
+        .origin = conn};
+
+    transfer_prepare_request(client, &request);
+    if (slice_equals(client->http.query, "stale"))
+        read_stale(&request);
+    else
+        request_start(&request);
+}
+
+/* ---- Listings. "Request processing" explains the cursor and the extra
+ * line. */
+
+static void listing_start(struct client *client) {
+    client->state = CLIENT_LISTING;
+    client->listing.lines_wanted = client->listing.limit + 1;
+    client->listing.started_at = node->now;
+}
+
+static void listing_add_result(struct listing *listing,
+                               const struct result *result) {
+    buf_add_slice(&listing->page, result->body);
+    for (size_t i = 0; i < result->body.len; i++)
+        if (result->body.data[i] == '\n')
+            listing->lines_wanted--;
+    listing->cursor = result->next_cursor;
+    if (listing->cursor == 0)
+        listing->lines_wanted = 0; /* That was the last partition. */
+}
+
+static bool listing_page_is_complete(const struct listing *listing) {
+    if (listing->lines_wanted == 0 || listing->page.len >= LIST_PAGE_BYTES)
+        return true;
+
+    /* We cannot stop early without a cursor, since a page that has no link to
+     * the next one means that the listing is complete. */
+    return listing->cursor != 0 &&
+           node->now > listing->started_at + LIST_PAGE_MS;
+}
+
+static void listing_respond(struct conn *conn) {
+    struct listing *listing = &conn->client.listing;
+
+    response_begin(conn, 200);
+    if (listing->cursor != 0) {
+        if (listing->lines_wanted == 0)
+            listing->page.len -= strlen("\n"); /* Remove the extra line. */
+        buf_add_text(&conn->out, "\r\nLink: </?list&prefix=");
+        percent_encode(&conn->out, buf_slice(&listing->prefix));
+        buf_printf(&conn->out,
+                   "&limit=%" PRIu64 "&cursor=%016" PRIx64 ">; rel=\"next\"",
+                   listing->limit, listing->cursor);
+    }
+    response_finish(conn, 200, "text/plain; charset=utf-8",
+                    buf_slice(&listing->page));
+}
+
+/* Request more keys, or respond if the page is complete. */
+static void listing_step(struct conn *conn) {
+    const struct listing *listing = &conn->client.listing;
+
+    if (listing_page_is_complete(listing)) {
+        listing_respond(conn);
+        return;
+    }
+    struct request request = {
+        .kind = REQUEST_LIST,
+        .partition_id = ring_partition(listing->cursor, node->partition_count),
+        .list_cursor = listing->cursor,
+        .list_lines = listing->lines_wanted,
+        .is_bulk = true,
+        .origin = conn};
+    request_start(&request);
+}
+
+/* ---- Handling results. */
+
+/* Send the headers for a value, and then the requested range of it. For a large
+ * value, this only starts the download. */
+static void respond_range(struct conn *conn, unsigned status,
+                          const struct record *record,
+                          struct byte_range range) {
+    struct client *client = &conn->client;
+    struct slice content_type = record->content_type;
+    bool has_body = status != 304 && client->http.method != HTTP_HEAD;
+
+    if (content_type.len == 0)
+        content_type = slice_of("application/octet-stream");
+    buf_add_text(&conn->out, "\r\nAccept-Ranges: bytes");
+    response_add_etag(conn, record->version);
+    response_end_headers(conn, status, content_type, range.end - range.start);
+    client->value_offset = range.start;
+    client->value_end = range.end;
+    if (!has_body || range.start == range.end) {
+        client_end_request(conn);
+    } else if (record->kind == RECORD_MANIFEST) {
+        client->state = CLIENT_DOWNLOAD;
+        client->upload_id = manifest_decode(record).upload_id;
+    } else {
+        response_send_value_part(conn, record->value);
+    }
+}
+
+/* Respond to a GET or HEAD of a key that exists. */
+static void respond_value(struct conn *conn, const struct record *record) {
+    const struct http *http = &conn->client.http;
+    bool is_large = record->kind == RECORD_MANIFEST;
+    uint64_t size = is_large ? manifest_decode(record).size : record->value.len;
+    struct byte_range range = {0, size};
+    unsigned status = 200;
+
+    /* We do not evaluate If-Range, and send the whole value to be safe. */
+    bool wants_range = http->method == HTTP_GET && http->range.data != NULL &&
+                       http->if_range.data == NULL;
+
+    if (http->if_match.data != NULL &&
+        !etag_list_matches(http->if_match, record->version, ETAG_STRONG)) {
+        respond_error(conn, ERR_PRECONDITION_FAILED, "");
+        return;
+    }
+    if (etag_list_matches(http->if_none_match, record->version, ETAG_WEAK))
+        status = 304;
+    else if (wants_range && http_parse_range(http->range, size, &range))
+        status = 206;
+    if (status == 206 && range.start >= size) {
+        respond_size_error(conn, ERR_RANGE_NOT_SATISFIABLE, size);
+        return;
+    }
+    response_begin(conn, status);
+    if (status == 206)
+        buf_printf(&conn->out,
+                   "\r\nContent-Range: bytes %" PRIu64 "-%" PRIu64 "/%" PRIu64,
+                   range.start, range.end - 1, size);
+    respond_range(conn, status, record, range);
+}
+
+/* Take the result of a client's request, and either respond or carry on. */
+static void client_handle_result(struct conn *conn,
+                                 const struct result *result) {
+    struct client *client = &conn->client;
+    struct record record;
+
+    client->has_pending_request = false;
+    conn_schedule(conn);
+    if (client->state == CLIENT_DOWNLOAD) {
+        download_handle_chunk(conn, result);
+    } else if (result_is_error(result)) {
+        response_begin(conn, result->status);
+        response_finish_error(conn, result->status, result->body);
+    } else if (client->state == CLIENT_LISTING) {
+        listing_add_result(&client->listing, result);
+    } else if (transfer_is_at_chunk(client)) {
+        upload_handle_chunk_stored(conn);
+    } else if (record_decode_prefix(result->body, &record)) {
+        respond_value(conn, &record);
+    } else {
+        response_begin(conn, result->status);
+        if (http_has_value(&client->http))
+            response_add_etag(conn, result->version);
+        response_finish(conn, result->status, "text/plain", empty_slice);
+    }
+}
+
+/* ---- Executing an HTTP request. */
+
+static void respond_page(struct conn *conn, const struct page *page) {
+    struct buf body = {0};
+
+    page->render(&body);
+    response_begin(conn, 200);
+    response_finish(conn, 200, page->content_type, buf_slice(&body));
+    buf_free(&body);
+}
+
+static void respond_replicas(struct conn *conn) {
+    struct buf body = {0};
+
+    render_replicas(&body, buf_slice(&conn->client.key));
+    response_begin(conn, 200);
+    response_finish(conn, 200, "application/json", buf_slice(&body));
+    buf_free(&body);
+}
+
+static void respond_decommission(struct conn *conn) {
+    const struct http *http = &conn->client.http;
+    struct slice name =
+        slice_skip(buf_slice(&conn->client.key), strlen("delete/"));
+    enum error error = ERR_BAD_SECRET;
+
+    if (admin_is_authorized(http))
+        error = admin_decommission(name, slice_equals(http->query, "force"));
+    if (error != ERR_NONE) {
+        respond_error(conn, error, "");
+        return;
+    }
+    response_begin(conn, 202);
+    response_finish(conn, 202, "text/plain", empty_slice);
+}
+
+/* Execute a request whose body, or the next chunk of whose body, has
+ * arrived. */
+static void client_execute(struct conn *conn) {
+    struct client *client = &conn->client;
+    const struct page *page =
+        client->route == ROUTE_PAGE ? page_find(client->http.path) : NULL;
+    enum requirement requirement =
+        page != NULL ? page->requirement : NEEDS_MEMBERSHIP;
+    const char *detail = "";
+    enum error error = node_check_requirement(requirement, &detail);
+
+    if (!client->is_body_complete && !http_has_value(&client->http))
+        error = ERR_UNEXPECTED_BODY;
+    if (error != ERR_NONE) {
+        respond_error(conn, error, detail);
+        return;
+    }
+    switch (client->route) {
+    case ROUTE_KEY:
+        client_start_key_request(conn);
+        break;
+    case ROUTE_LISTING:
+        listing_start(client);
+        break;
+    case ROUTE_PAGE:
+        respond_page(conn, page);
+        break;
+    case ROUTE_REPLICAS:
+        respond_replicas(conn);
+        break;
+    case ROUTE_DECOMMISSION:
+        respond_decommission(conn);
+        break;
+    }
+}
+
+/* ---- Reading an HTTP request. */
+
+/* Move body bytes from `raw` to the end of the decoded part of the body, which
+ * is at the front of the same buffer. Return false if there are none. */
+static bool body_take_data(struct conn *conn, struct slice *raw) {
+    struct client *client = &conn->client;
+    size_t space = CHUNK_SIZE - client->body_bytes;
+    size_t len = (size_t)min(min(raw->len, client->expected_bytes), space);
+
+    if (len == 0)
+        return false;
+    uint8_t *body_end = conn->in.data + conn->in.consumed + client->body_bytes;
+    if (body_end != raw->data)
+        memmove(body_end, raw->data, len);
+    *raw = slice_skip(*raw, len);
+    client->body_bytes += len;
+    client->expected_bytes -= len;
+    client->is_body_complete =
+        client->expected_bytes == 0 && !client->http.is_chunked;
+    return true;
+}
+
+/* Consume the header of the next HTTP chunk from `raw`, if it has arrived. */
+static enum parse_result body_take_http_chunk_header(struct client *client,
+                                                     struct slice *raw) {
+    bool is_first = client->value_offset + client->body_bytes == 0;
+    struct slice rest = *raw;
+    uint64_t size;
+    enum parse_result result = http_chunk_parse_header(&rest, is_first, &size);
+
+    if (result == PARSE_COMPLETE) {
+        *raw = rest;
+        client->expected_bytes = size;
+        client->is_body_complete = size == 0;
+    }
+    return result;
+}
+
+/* Decode as much of the body as has arrived, up to CHUNK_SIZE bytes. Decoding
+ * happens in place, by removing the framing from the input buffer. */
+static enum error client_read_body(struct conn *conn) {
+    struct client *client = &conn->client;
+    struct slice raw = slice_skip(buf_slice(&conn->in), client->body_bytes);
+
+    while (!client->is_body_complete && client->body_bytes < CHUNK_SIZE) {
+        uint64_t received_bytes = client->value_offset + client->body_bytes;
+
+        if (client->expected_bytes > node->flags.max_value - received_bytes)
+            return ERR_VALUE_TOO_LARGE;
+        if (client->expected_bytes > 0) {
+            if (!body_take_data(conn, &raw))
+                break;
+            continue;
+        }
+        enum parse_result result = body_take_http_chunk_header(client, &raw);
+        if (result == PARSE_INVALID)
+            return ERR_BAD_HTTP_CHUNK;
+        if (result == PARSE_INCOMPLETE)
+            break;
+    }
+
+    /* Close the gap that the framing has left. */
+    size_t body_end = conn->in.consumed + client->body_bytes;
+    if (body_end + raw.len < conn->in.len) {
+        memmove(conn->in.data + body_end, raw.data, raw.len);
+        conn->in.len = body_end + raw.len;
+    }
+    return ERR_NONE;
+}
+
+/* Reject a request because of its headers. We can keep the connection if the
+ * whole body has already arrived. */
+static void client_reject(struct conn *conn, enum error error) {
+    struct http *http = &conn->client.http;
+
+    client_read_body(conn);
+
+    /* We cannot know whether the client will send the body without our 100. */
+    if (http->expects_continue)
+        http->is_keep_alive = false;
+    respond_error(conn, error, "");
+}
+
+/* Send 100 Continue if the client waits for it and we will accept its body. */
+static void client_send_continue(struct conn *conn) {
+    const struct client *client = &conn->client;
+
+    if (!client->http.expects_continue || client->is_body_complete)
+        return;
+    if (buf_pending(&conn->in) == 0 &&
+        client->expected_bytes <= node->flags.max_value)
+        buf_add_text(&conn->out, "HTTP/1.1 100 Continue\r\n\r\n");
+}
+
+/* Parse and validate the next request's headers. Return false if they have not
+ * arrived in full. */
+static bool client_read_headers(struct conn *conn) {
+    struct client *client = &conn->client;
+    size_t len;
+
+    /* Some clients send an empty line after a body (RFC 9112, section 2.2). */
+    while (client->scanned_bytes == 0 &&
+           slice_starts_with(buf_slice(&conn->in), "\r\n"))
+        conn->in.consumed += strlen("\r\n");
+    enum error error = http_find_headers_end(buf_slice(&conn->in),
+                                             &client->scanned_bytes, &len);
+    if (error == ERR_NONE && len == 0)
+        return false;
+
+    /* We parse a copy, because the input buffer moves as the body arrives. */
+    buf_add(&client->headers, buf_slice(&conn->in).data, len);
+    conn->in.consumed += len;
+    client->scanned_bytes = 0;
+    client->http = (struct http){0};
+    if (error == ERR_NONE)
+        error = http_parse(buf_slice(&client->headers), &client->http);
+
+    client->state = CLIENT_BODY;
+    client->expected_bytes = client->http.body_length;
+    client->is_body_complete =
+        client->expected_bytes == 0 && !client->http.is_chunked;
+    if (error == ERR_NONE)
+        error = route_request(client);
+    else
+        client->http.is_keep_alive = false;
+
+    if (error == ERR_NONE)
+        client_send_continue(conn);
+    else
+        client_reject(conn, error);
+    return true;
+}
+
+/* Read the body, and execute the request once there is enough of it. Return
+ * false if more input is needed. */
+static bool client_step_body(struct conn *conn) {
+    const struct client *client = &conn->client;
+    enum error error = client_read_body(conn);
+
+    if (error != ERR_NONE)
+        respond_size_error(conn, error, node->flags.max_value);
+    else if (client->is_body_complete || client->body_bytes == CHUNK_SIZE)
+        client_execute(conn);
+    else
+        return false;
+    return true;
+}
+
+/* Take one step for a client. Return true if it can take another one at
+ * once. */
+static bool client_step(struct conn *conn) {
+    struct client *client = &conn->client;
+    size_t unsent = conn_unsent_bytes(conn);
+    bool has_advanced = true;
+
+    client->is_paused =
+        client->state == CLIENT_DOWNLOAD ? unsent > 0 : unsent >= OUTPUT_MAX;
+    if (client->is_paused || client->has_pending_request)
+        return false;
+    if (client->is_closing || conn->is_dead)
+        return false;
+
+    switch (client->state) {
+    case CLIENT_HEADERS:
+        has_advanced = client_read_headers(conn);
+        break;
+    case CLIENT_BODY:
+        has_advanced = client_step_body(conn);
+        break;
+    case CLIENT_DOWNLOAD:
+        client_start_key_request(conn);
+        break;
+    case CLIENT_LISTING:
+        listing_step(conn);
+        break;
+    }
+    /* A listing takes one step per iteration, to leave time for other work. */
+    client->is_paused =
+        client->state == CLIENT_LISTING && !client->has_pending_request;
+    return has_advanced && !client->is_paused;
+}
+
+/* ------------------------------------------------------------------- Startup
+ *
+ * node_start() checks the command line before it creates any file, then locks
+ * the data directory, loads the node's identity and opens the client port. The
+ * event loop does the rest: it recovers the logs, opens the peer port, joins
+ * the view, catches up, and finally prints "ready".
+ *
+ * The data directory contains these files:
+ *
+ *   NNN.log    the log of partition NNN; NNN.new while it is being compacted
+ *   node       this node's identity
+ *   view       a copy of the latest view
+ *   reserve    disk space that is set aside for deletes
+ *   lock       locked while a process uses the directory
+ *   etcd/      the etcd sidecar's data, if there is one; it logs to etcd.log
+ */
+
+#define DEFAULT_REPLICAS   3
+#define DEFAULT_PARTITIONS 256
+#define PORT_MAX           65535
+#define LISTEN_BACKLOG     1024
+#define WORKER_COUNT       32 /* Slow DNS lookups must not hold up syncs. */
+
+/* ---- Flags. Each one is a field of struct flags and a row of flag_table. */
+
+enum flag_kind {
+    FLAG_TEXT,
+    FLAG_WORD, /* Text that can appear in a view without quoting. */
+    FLAG_PORT,
+    FLAG_NUMBER, /* At least 1, with an optional suffix K, M or G. */
+    FLAG_POWER_OF_TWO,
+    FLAG_SWITCH
+};
+
+#define FIELD(name) offsetof(struct flags, name)
 
 static const struct flag {
     const char *name;
     enum flag_kind kind;
-    size_t offset;     /* in struct flags */
-    uint64_t most;     /* of a word: its length */
-    const char *value; /* the default */
+    size_t offset;
+    uint64_t limit; /* The largest number, or the length of the longest word. */
+    const char *default_value;
     const char *help;
 } flag_table[] = {
-    {"name", WORD, AT(name), NAME_LIMIT, "node1", "letters, digits, .:-_"},
-    {"host", WORD, AT(host), HOST_LIMIT, "127.0.0.1", "where all reach it"},
-    {"listen", TEXT, AT(listen), 0, NULL, "address to bind, if not -host"},
-    {"port", PORT, AT(port), 65535, "8000", "client API; 0 takes a free one"},
-    {"peerPort", PORT, AT(peer_port), 65535, "9000", "for nodes; 0: any free"},
-    {"dataPath", TEXT, AT(data), 0, "data", "data directory"},
-    {"initialCluster", TEXT, AT(initial_cluster), 0, NULL,
+    {"name", FLAG_WORD, FIELD(name), NODE_NAME_MAX, "node1",
+     "letters, digits, .:-_"},
+    {"host", FLAG_WORD, FIELD(host), HOST_MAX, "127.0.0.1",
+     "where all reach it"},
+    {"listen", FLAG_TEXT, FIELD(listen), 0, NULL,
+     "address to bind, if not -host"},
+    {"port", FLAG_PORT, FIELD(port), PORT_MAX, "8000",
+     "client API; 0 takes a free one"},
+    {"peerPort", FLAG_PORT, FIELD(peer_port), PORT_MAX, "9000",
+     "for nodes; 0: any free"},
+    {"dataPath", FLAG_TEXT, FIELD(data_path), 0, "data", "data directory"},
+    {"initialCluster", FLAG_TEXT, FIELD(initial_cluster), 0, NULL,
      "name=peerURL,... as etcd has it: starts an etcd beside this node"},
-    {"add", SWITCH, AT(add), 0, "false",
+    {"add", FLAG_SWITCH, FIELD(add), 0, "false",
      "with -initialCluster: start no etcd, use those of the nodes there"},
-    {"etcd", TEXT, AT(etcd), 0, NULL, "URL[,URL...] of a running etcd"},
-    {"replicas", NUMBER, AT(replicas), RING_REPLICAS_MAX, NULL,
+    {"etcd", FLAG_TEXT, FIELD(etcd), 0, NULL, "URL[,URL...] of a running etcd"},
+    {"replicas", FLAG_NUMBER, FIELD(replicas), RING_REPLICAS_MAX, NULL,
      "copies of each value [3]; fixed when the cluster is made"},
-    {"partitions", POWER, AT(partitions), RING_PARTITIONS_MAX, NULL,
-     "of the keys, a power of two up to 4096 [256]; fixed likewise"},
-    {"zone", WORD, AT(zone), HOST_LIMIT, NULL, "replicas differ in it [-host]"},
-    {"sync", TEXT, AT(sync), 0, "second",
+    {"partitions", FLAG_POWER_OF_TWO, FIELD(partitions), RING_PARTITIONS_MAX,
+     NULL, "of the keys, a power of two up to 4096 [256]; fixed likewise"},
+    {"zone", FLAG_WORD, FIELD(zone), HOST_MAX, NULL,
+     "replicas differ in it [-host]"},
+    {"sync", FLAG_TEXT, FIELD(sync), 0, "second",
      "always: acknowledged means on the disks; second: flushed each second"},
-    {"maxValue", NUMBER, AT(max_value), VALUE_MAX, "8G", "largest (K, M, G)"},
-    {"secretFile", TEXT, AT(secret_file), 0, NULL, "file with a secret"},
-    {"acceptDamage", SWITCH, AT(accept_damage), 0, "false",
+    {"maxValue", FLAG_NUMBER, FIELD(max_value), VALUE_MAX, "8G",
+     "largest (K, M, G)"},
+    {"secretFile", FLAG_TEXT, FIELD(secret_file), 0, NULL,
+     "file with a secret"},
+    {"acceptDamage", FLAG_SWITCH, FIELD(accept_damage), 0, "false",
      "start although records are unreadable, after naming them"},
-    {"dump", TEXT, AT(dump), 0, NULL, "print a log, a record a line, and exit"},
-    {"debug", SWITCH, AT(debug), 0, "false", "log every request"},
-    {"help", SWITCH, AT(help), 0, "false", "this text"},
-    {"version", SWITCH, AT(version), 0, "false", "the version"},
-    {NULL, TEXT, 0, 0, NULL, NULL},
+    {"dump", FLAG_TEXT, FIELD(dump), 0, NULL,
+     "print a log, a record a line, and exit"},
+    {"debug", FLAG_SWITCH, FIELD(debug), 0, "false", "log every request"},
+    {"help", FLAG_SWITCH, FIELD(help), 0, "false", "this text"},
+    {"version", FLAG_SWITCH, FIELD(version), 0, "false", "the version"},
 };
 
-static void flags_help(void) {
+static void flags_print_help(void) {
     puts("estoraje: a distributed key-value store that you use with curl\n\n"
          "  ./estoraje  # one node, on port 8000, data in ./data\n"
          "  ./estoraje -initialCluster node1=http://127.0.0.1:2380\n"
          "              # a cluster of one, with an etcd beside it\n");
-    for (const struct flag *f = flag_table; f->name != NULL; f++)
-        printf("  -%-14s %-9s %s\n", f->name, f->value ? f->value : "",
-               f->help);
+    for (size_t i = 0; i < ARRAY_LENGTH(flag_table); i++) {
+        const struct flag *flag = &flag_table[i];
+
+        printf("  -%-14s %-9s %s\n", flag->name,
+               flag->default_value != NULL ? flag->default_value : "",
+               flag->help);
+    }
 }
 
-/* Sets a flag. false: the value is bad. */
-static bool flag_set(struct flags *flags, const struct flag *f,
-                     const char *value) {
-    void *field = (char *)flags + f->offset;
-    struct slice s = slice_of(value);
+/* Parse the value of a numeric flag. Return false if it is invalid. */
+static bool flag_parse_number(const struct flag *flag, struct slice text,
+                              uint64_t *number) {
+    static const char suffixes[] = "KMG";
+    const char *suffix =
+        text.len > 1 ? strchr(suffixes, text.data[text.len - 1]) : NULL;
     unsigned shift = 0;
-    uint64_t x;
 
-    if (f->kind == TEXT || f->kind == WORD) {
-        *(const char **)field = value;
-        return s.n > 0 &&
-               (f->kind == TEXT || (slice_only(s, ".:-_") && s.n <= f->most));
+    if (suffix != NULL) {
+        shift = 10 * (unsigned)(suffix - suffixes + 1);
+        text.len--;
     }
-    if (f->kind == SWITCH) {
-        *(bool *)field = slice_is(s, "true");
-        return *(bool *)field || slice_is(s, "false");
-    }
-    if (s.n > 1 && strchr("KMG", s.p[s.n - 1]) != NULL)
-        shift = s.p[--s.n] == 'K' ? 10 : s.p[s.n] == 'M' ? 20 : 30;
-    if (!slice_number(s, 10, &x) || x > f->most >> shift ||
-        (x == 0 && f->kind != PORT) || (f->kind == POWER && (x & (x - 1)) != 0))
+    if (!slice_to_number(text, 10, number) || *number > flag->limit >> shift)
         return false;
-    *(uint64_t *)field = x << shift;
-    return true;
+    *number <<= shift;
+    if (flag->kind == FLAG_POWER_OF_TWO)
+        return is_power_of_two(*number);
+    return *number > 0 || flag->kind == FLAG_PORT;
 }
 
-/* Reads the command line. */
-static void flags_parse(struct flags *flags, char **argv) {
-    for (const struct flag *f = flag_table; f->name != NULL; f++)
-        if (f->value != NULL)
-            flag_set(flags, f, f->value);
-    while (*++argv != NULL) {
-        const char *word = *argv, *value = strchr(word, '=');
-        struct slice rest = slice_of(word + strspn(word, "-")), name = {0};
-        const struct flag *f = flag_table;
+static bool is_boolean(const char *text) {
+    return strcmp(text, "true") == 0 || strcmp(text, "false") == 0;
+}
 
-        slice_next(&rest, '=', &name);
-        while (f->name != NULL && !slice_is(name, f->name))
-            f++;
-        if (strspn(word, "-") - 1 > 1 || f->name == NULL) /* one dash or two */
-            give_up(2, "%s is no flag: see -help", word);
-        if (value != NULL)
-            value++;
-        else if (f->kind != SWITCH ||
-                 (argv[1] != NULL && flag_set(flags, f, argv[1])))
-            value = *++argv;
-        else
-            value = "true";
-        if (value == NULL || !flag_set(flags, f, value))
-            give_up(2, "-%s %s is not a value for it: %s", f->name,
-                    value ? value : "(nothing)", f->help);
+/* Store a flag's value. Return false if the value is invalid. */
+static bool flag_set(struct flags *flags, const struct flag *flag,
+                     const char *value) {
+    void *field = (char *)flags + flag->offset;
+    struct slice text = slice_of(value);
+
+    switch (flag->kind) {
+    case FLAG_TEXT:
+        *(const char **)field = value;
+        return text.len > 0;
+    case FLAG_WORD:
+        *(const char **)field = value;
+        return slice_is_word(text, ".:-_") && text.len <= flag->limit;
+    case FLAG_SWITCH:
+        *(bool *)field = strcmp(value, "true") == 0;
+        return is_boolean(value);
+    default:
+        return flag_parse_number(flag, text, field);
     }
 }
 
-/* Reads the beginning of a file as a text, which stays as it is if there is no
-   such file. */
-static void file_read(const char *name, char *text, size_t size) {
+/* Return the flag that an argument such as -name or --name=value refers to.
+ * Exit if there is none. */
+static const struct flag *flag_find(const char *argument) {
+    size_t dashes = strspn(argument, "-");
+    struct slice name = slice_of(argument + dashes);
+
+    name.len = strcspn(argument + dashes, "=");
+    for (size_t i = 0; i < ARRAY_LENGTH(flag_table); i++)
+        if ((dashes == 1 || dashes == 2) &&
+            slice_equals(name, flag_table[i].name))
+            return &flag_table[i];
+    exit_with(EXIT_NO_RESTART, "%s is no flag: see -help", argument);
+}
+
+/* `value` is NULL if it is missing. */
+static void NORETURN exit_bad_flag_value(const struct flag *flag,
+                                         const char *value) {
+    exit_with(EXIT_NO_RESTART, "-%s %s is not a value for it: %s", flag->name,
+              value != NULL ? value : "(nothing)", flag->help);
+}
+
+/* Parse a NULL-terminated list of arguments. Exit if it is invalid. */
+static void flags_parse(struct flags *flags, char **arguments) {
+    for (size_t i = 0; i < ARRAY_LENGTH(flag_table); i++)
+        if (flag_table[i].default_value != NULL)
+            flag_set(flags, &flag_table[i], flag_table[i].default_value);
+
+    while (*arguments != NULL) {
+        const char *argument = *arguments++;
+        const struct flag *flag = flag_find(argument);
+        const char *equals_sign = strchr(argument, '=');
+        bool is_boolean_next = *arguments != NULL && is_boolean(*arguments);
+        const char *value;
+
+        if (equals_sign != NULL)
+            value = equals_sign + 1;
+        else if (flag->kind == FLAG_SWITCH && !is_boolean_next)
+            value = "true";
+        else
+            value = *arguments++;
+        if (value == NULL || !flag_set(flags, flag, value))
+            exit_bad_flag_value(flag, value);
+    }
+}
+
+/* Parse the http://host:port at the start of a comma-separated list. Return
+ * false if it is malformed. */
+static bool url_parse(const char *url, struct endpoint *endpoint) {
+    bool is_ipv6 = slice_starts_with(slice_of(url), "http://[");
+    char next = ',';
+    int fields = sscanf(url,
+                        is_ipv6 ? "http://[%255[0-9a-fA-F:.]]:%5u%c"
+                                : "http://%255[-0-9a-zA-Z._]:%5u%c",
+                        endpoint->host, &endpoint->port, &next);
+
+    if (fields < 2 || (next != ',' && next != '/'))
+        return false;
+    return endpoint->port > 1 && endpoint->port <= PORT_MAX;
+}
+
+/* Add the server at the start of `url` to etcd.servers, and return it. Return
+ * NULL if the URL is malformed or there are too many servers. */
+static struct endpoint *etcd_add_server(struct etcd *etcd, struct slice url) {
+    if (etcd->server_count == ETCD_SERVERS_MAX)
+        return NULL;
+    struct endpoint *endpoint = &etcd->servers[etcd->server_count++].endpoint;
+    return url_parse((const char *)url.data, endpoint) ? endpoint : NULL;
+}
+
+static void NORETURN exit_bad_etcd_list(const char *usage, struct slice item) {
+    exit_with(EXIT_NO_RESTART,
+              "%shttp://host:port,... is wanted, up to %d, not %.*s", usage,
+              ETCD_SERVERS_MAX, (int)item.len, (const char *)item.data);
+}
+
+static void flags_parse_etcd(const struct flags *flags) {
+    struct slice list = slice_of(flags->etcd), url;
+
+    while (comma_list_next(&list, &url))
+        if (strchr(flags->etcd, '\'') != NULL ||
+            etcd_add_server(&node->etcd, url) == NULL)
+            exit_bad_etcd_list("-etcd ", url);
+}
+
+static void flags_parse_initial_cluster(const struct flags *flags) {
+    struct slice list = slice_of(flags->initial_cluster), url, name;
+    bool is_listed = false;
+
+    /* sidecar_format_command() passes the list to a shell in single quotes. */
+    bool has_quote = strchr(flags->initial_cluster, '\'') != NULL;
+
+    while (comma_list_next(&list, &url)) {
+        struct endpoint *endpoint = NULL;
+
+        if (!has_quote && slice_split(&url, '=', &name))
+            endpoint = etcd_add_server(&node->etcd, url);
+        if (endpoint == NULL)
+            exit_bad_etcd_list("-initialCluster name=", url);
+        endpoint->port--; /* A sidecar's client port precedes its peer port. */
+        if (slice_equals(name, flags->name)) {
+            is_listed = true;
+            node->sidecar.server = node->etcd.server_count - 1;
+        }
+    }
+    if (!is_listed && !flags->add)
+        exit_with(EXIT_NO_RESTART,
+                  "-initialCluster lacks %s: add it, or use -add", flags->name);
+}
+
+/* Read the start of a file as a string. Leave `text` unchanged if the file
+ * cannot be opened. */
+static void file_read_text(const char *name, char *text, size_t size) {
     int fd = open(name, O_RDONLY | O_CLOEXEC);
 
     if (fd < 0)
         return;
-    text[read_at(fd, text, size - 1, 0)] = '\0';
+    text[file_read_at(fd, text, size - 1, 0)] = '\0';
     close(fd);
 }
 
-/* -dump: offset, version, what it is, key, type, and size of the value. */
-static void log_dump(const char *path) {
-    static const char *const kinds[] = {"PUT", "DELETE", "LARGE", "PIECE"};
-    struct log log = {.fd = open(path, O_RDONLY | O_CLOEXEC)};
-    struct buf *key = &node->text;
-    struct record r;
+/* Load the first line of the secret file. Trailing blanks are removed, because
+ * they could not be sent in an HTTP header. */
+static void secret_load(const char *path) {
+    char *secret = node->secret;
 
-    if (!log_head_read(&log, &node->cluster.id))
-        give_up(1, "%s cannot be read, or is no log of estoraje", path);
-    log.size = (uint64_t)lseek(log.fd, 0, SEEK_END);
-    struct scan s = log_scan(&log, LOG_HEAD);
-    for (uint64_t at = s.at; scan_next(&s, true, &r); at = s.at) {
-        key->n = 0;
-        key_encode(key, r.key);
-        printf("%" PRIu64 " %016" PRIx64 " %s /%.*s \"%.*s\" %zu\n", at,
-               r.version, kinds[r.kind], (int)key->n, (char *)key->p,
-               (int)r.type.n, (const char *)r.type.p, r.value.n);
-    }
-    if (s.at < s.end)
-        give_up(1, "%s is damaged at byte %" PRIu64, path, s.at);
+    file_read_text(path, secret, sizeof node->secret);
+    size_t len = strcspn(secret, "\r\n");
+    while (len > 0 && isblank((unsigned char)secret[len - 1]))
+        len--;
+    secret[len] = '\0';
+
+    /* A line that fills the buffer may have been longer. */
+    if (len == 0 || len == sizeof node->secret - 1)
+        exit_with(EXIT_NO_RESTART, "no line of 1 to 254 bytes in %s", path);
 }
 
-/* Takes http://host:port out of a list. false: it is something else. */
-static bool url_parse(const char *url, struct endpoint *at) {
-    bool six = strncmp(url, "http://[", 8) == 0;
-    char end = ',';
-    int n = sscanf(url,
-                   six ? "http://[%255[0-9a-fA-F:.]]:%5u%c"
-                       : "http://%255[-0-9a-zA-Z._]:%5u%c",
-                   at->host, &at->port, &end);
-
-    return n >= 2 && (end == ',' || end == '/') && at->port > 1 &&
-           at->port < 65536;
-}
-
-/* Notes where etcd is, if there is one. */
-static void etcd_prepare(void) {
-    const struct flags *f = &node->flags;
-    bool named = f->initial_cluster != NULL, here = f->add || !named;
-    const char *list = named ? f->initial_cluster : f->etcd;
-    struct slice rest = slice_of(list != NULL ? list : ""), one, name = {0};
-
-    for (; list_next(&rest, &one); node->etcd_count++) {
-        struct endpoint *at = &node->etcds[node->etcd_count];
-
-        if (node->etcd_count == ETCDS_MAX || strchr(list, '\'') != NULL ||
-            (named && !slice_cut(&one, '=', &name)) ||
-            !url_parse((const char *)one.p, at))
-            give_up(2, "-%shttp://host:port,... is wanted, up to %d, not %.*s",
-                    named ? "initialCluster name=" : "etcd ", ETCDS_MAX,
-                    (int)one.n, (const char *)one.p);
-        at->port -= named; /* it is the one for etcd's peers */
-        if (slice_is(name, f->name)) {
-            here = true;
-            node->etcd_own = node->etcd_count;
-        }
-    }
-    if (!here)
-        give_up(2, "-initialCluster lacks %s: add it, or use -add", f->name);
-}
-
-/* Whether this stands for all addresses of a machine. */
-static bool address_any(const char *host) {
+static bool host_is_wildcard(const char *host) {
     return strcmp(host, "0.0.0.0") == 0 || strcmp(host, "::") == 0;
 }
 
-/* Whether an address, or a name as it is known here, means this very machine to
-   whoever uses it. AI_NUMERICHOST: no name does. */
-static bool address_own(const char *host, int flags) {
-    struct endpoint at = {.port = 1};
-    struct sockaddr *found = (struct sockaddr *)&at.address;
+/* Return true if a host resolves to a loopback address. `resolve_flags` is
+ * passed to endpoint_resolve(). */
+static bool host_resolves_to_loopback(const char *host, int resolve_flags) {
+    struct endpoint endpoint = {.port = 1};
+    const struct sockaddr_in *ipv4 = (void *)&endpoint.address;
+    const struct sockaddr_in6 *ipv6 = (void *)&endpoint.address;
 
-    snprintf(at.host, sizeof at.host, "%s", host);
-    endpoint_find(&at, flags);
-    return found->sa_family == AF_INET6
-               ? IN6_IS_ADDR_LOOPBACK(
-                     &((struct sockaddr_in6 *)found)->sin6_addr)
-               : *(uint8_t *)&((struct sockaddr_in *)found)->sin_addr == 127;
+    snprintf(endpoint.host, sizeof endpoint.host, "%s", host);
+    endpoint_resolve(&endpoint, resolve_flags);
+    if (endpoint.address.ss_family == AF_INET6)
+        return IN6_IS_ADDR_LOOPBACK(&ipv6->sin6_addr);
+    return ntohl(ipv4->sin_addr.s_addr) >> 24 == 127;
 }
 
-/* Looks at what the flags say together; fills in what was not given. */
-static void flags_check(void) {
-    struct flags *f = &node->flags;
+/* Return true if the flags show that other nodes could not connect to us. */
+static bool flags_make_node_unreachable(const struct flags *flags) {
+    if (host_is_wildcard(flags->host))
+        return true;
+    if (node_is_standalone())
+        return false;
 
-    node->always = strcmp(f->sync, "always") == 0;
-    if (!node->always && strcmp(f->sync, "second") != 0)
-        give_up(2, "-sync %s is not always or second", f->sync);
-    if (f->initial_cluster != NULL && f->etcd != NULL)
-        give_up(2, "-initialCluster and -etcd exclude each other");
-    if (f->add && f->initial_cluster == NULL)
-        give_up(2, "-add goes with -initialCluster, which names the cluster");
-    etcd_prepare();
-    if (f->secret_file != NULL) { /* its first line */
-        file_read(f->secret_file, node->secret, sizeof node->secret);
-        size_t n = strcspn(node->secret, "\r\n");
-        while (n > 0 && strchr(" \t", node->secret[n - 1])) /* as HTTP does */
-            n--;
-        node->secret[n] = '\0';
-        if (strlen(node->secret) - 1 >= sizeof node->secret - 2)
-            give_up(2, "no line of 1 to 254 bytes in %s", f->secret_file);
+    /* A loopback address or "localhost" means that the operator wants a cluster
+     * on one machine. A hostname may resolve to loopback by accident. */
+    int literal_only =
+        strcmp(flags->host, "localhost") == 0 ? 0 : AI_NUMERICHOST;
+
+    /* We would accept remote nodes, but tell them to connect to themselves. */
+    if (host_is_wildcard(flags->listen))
+        return host_resolves_to_loopback(flags->host, literal_only);
+    if (!host_resolves_to_loopback(flags->listen, 0))
+        return false;
+
+    /* We listen on loopback, so that must be deliberate and suit all
+     * founders. */
+    if (!host_resolves_to_loopback(flags->listen, literal_only))
+        return true;
+    if (flags->initial_cluster == NULL)
+        return false;
+    for (unsigned i = 0; i < node->etcd.server_count; i++)
+        if (!host_resolves_to_loopback(node->etcd.servers[i].endpoint.host, 0))
+            return true;
+    return false;
+}
+
+/* Check the flags against each other, and derive the node's settings from them.
+ * Exit if they are invalid. */
+static void flags_apply(struct flags *flags) {
+    struct member *self = &node->self;
+
+    node->sync_always = strcmp(flags->sync, "always") == 0;
+    if (!node->sync_always && strcmp(flags->sync, "second") != 0)
+        exit_with(EXIT_NO_RESTART, "-sync %s is not always or second",
+                  flags->sync);
+    if (flags->initial_cluster != NULL && flags->etcd != NULL)
+        exit_with(EXIT_NO_RESTART,
+                  "-initialCluster and -etcd exclude each other");
+    if (flags->add && flags->initial_cluster == NULL)
+        exit_with(EXIT_NO_RESTART,
+                  "-add goes with -initialCluster, which names the cluster");
+    if (flags->initial_cluster != NULL)
+        flags_parse_initial_cluster(flags);
+    if (flags->etcd != NULL)
+        flags_parse_etcd(flags);
+    if (flags->secret_file != NULL)
+        secret_load(flags->secret_file);
+    if (flags->listen == NULL)
+        flags->listen = flags->host;
+    if (flags->zone == NULL)
+        flags->zone = flags->host;
+    if (flags_make_node_unreachable(flags))
+        exit_with(EXIT_NO_RESTART,
+                  "others cannot reach -host %s: say another, or -listen too",
+                  flags->host);
+
+    bool is_ipv6 = strchr(flags->host, ':') != NULL;
+    snprintf(self->name, sizeof self->name, "%s", flags->name);
+    snprintf(self->zone, sizeof self->zone, "%s", flags->zone);
+    snprintf(self->host, sizeof self->host, is_ipv6 ? "[%s]" : "%s",
+             flags->host);
+}
+
+/* Implement -dump. Print one line per record, with its offset, version, kind,
+ * key, content type and the size of its value. */
+static void log_dump(const char *path) {
+    static const char *const kind_names[] = {[RECORD_VALUE] = "PUT",
+                                             [RECORD_TOMBSTONE] = "DELETE",
+                                             [RECORD_MANIFEST] = "LARGE",
+                                             [RECORD_CHUNK] = "PIECE"};
+    struct log log = {.fd = open(path, O_RDONLY | O_CLOEXEC)};
+    struct log_header header;
+    struct record record;
+
+    if (log_read_header(log.fd, &header) != LOG_HEADER_VALID)
+        exit_with(EXIT_FAILURE, "%s cannot be read, or is no log of estoraje",
+                  path);
+    node->cluster.id = header.cluster_id;
+    log.size = (uint64_t)lseek(log.fd, 0, SEEK_END);
+
+    struct scan scan = scan_begin(&log, LOG_HEADER_SIZE, &node->read_buffer);
+    while (scan_next(&scan, WHOLE_RECORD, &record)) {
+        struct buf key = {0};
+
+        buf_add_text(&key, "/");
+        percent_encode(&key, record.key);
+        printf("%" PRIu64 " %016" PRIx64 " %s %.*s \"%.*s\" %zu\n",
+               scan.offset - record.encoded.len, record.version,
+               kind_names[record.kind], (int)key.len, (const char *)key.data,
+               (int)record.content_type.len,
+               (const char *)record.content_type.data, record.value.len);
+        buf_free(&key);
     }
-    if (f->listen == NULL)
-        f->listen = f->host;
-    bool away = false; /* there are other machines */
-    for (unsigned i = 0; f->initial_cluster && i < node->etcd_count; i++)
-        away |= !address_own(node->etcds[i].host, 0);
-    int names = strcmp(f->host, "localhost") == 0 ? 0 : AI_NUMERICHOST;
-    away |= node->etcd_count > 0 && !address_own(f->listen, names);
-    if (address_any(f->host) || (away && address_own(f->listen, 0)) ||
-        (node->etcd_count > 0 && address_any(f->listen) &&
-         address_own(f->host, names)))
-        give_up(2, "others cannot reach -host %s: say another, or -listen too",
-                f->host);
+    if (scan.offset < scan.end)
+        exit_with(EXIT_FAILURE, "%s is damaged at byte %" PRIu64, path,
+                  scan.offset);
 }
 
-/* Starts the etcd beside this node, if it does not run. -initialCluster has its
-   port for peers; clients use the one before. Elections are short, so pauses
-   are; old views are dropped, as each costs memory. It gets a clean
-   environment, since a proxy or ETCD_... that is meant for others would change
-   it. A shell becomes etcd, and leaves a child that ends it with this process,
-   however that comes about: then the pipe is closed. */
-static void sidecar_step(void) {
-    const struct flags *f = &node->flags;
-    const struct endpoint *at = &node->etcds[node->etcd_own];
+/* ---- The etcd sidecar.
+ *
+ * Each founding node runs one etcd member as a child process. The sidecar must
+ * not outlive the node, even after kill -9. We therefore start it through a
+ * shell, which leaves a background job reading from a pipe and then becomes
+ * etcd. When this process dies, the pipe is closed and that job kills etcd. */
 
-    if (f->initial_cluster == NULL || f->add ||
-        (node->sidecar > 0 && waitpid(node->sidecar, NULL, WNOHANG) == 0))
-        return;
-    bool six = strchr(at->host, ':') != NULL;
-    /* etcd binds no names. */
-    bool all = strcmp(f->listen, f->host) != 0 || (!six && !isdigit(*at->host));
-    struct buf *b = &node->text;
+/* Append the shell command that runs the sidecar. */
+static void sidecar_format_command(struct buf *out) {
+    const struct flags *flags = &node->flags;
+    const struct endpoint *endpoint =
+        &node->etcd.servers[node->sidecar.server].endpoint;
+    bool is_ipv6 = strchr(endpoint->host, ':') != NULL;
+    bool is_hostname = !is_ipv6 && !isdigit((unsigned char)endpoint->host[0]);
 
-    b->n = 0;
-    buf_print(b, six ? "at=[%s]; " : "at=%s; ", at->host);
-    buf_print(b,
-              "on=%s; peer=%u; client=%u; exec 3<&0; "
-              "{ read -r end; kill $$; } <&3 2>/dev/null & "
-              "exec env -i PATH=\"$PATH\" ${ETCD_UNSUPPORTED_ARCH:+"
-              "ETCD_UNSUPPORTED_ARCH=$ETCD_UNSUPPORTED_ARCH} etcd --name %s "
-              "--data-dir etcd "
-              "--initial-cluster '%s' --initial-cluster-token estoraje "
-              "--initial-advertise-peer-urls http://$at:$peer "
-              "--listen-peer-urls http://$on:$peer "
-              "--advertise-client-urls http://$at:$client "
-              "--listen-client-urls http://$on:$client "
-              "--heartbeat-interval 50 --election-timeout 500 "
-              "--snapshot-count 1000 --auto-compaction-mode revision "
-              "--auto-compaction-retention 100 --logger zap --log-level error "
-              "</dev/null >etcd.log 2>&1 3<&-",
-              all ? "0.0.0.0" : "$at", at->port + 1, at->port, f->name,
-              f->initial_cluster);
-    int fds[2];
-    if (pipe(fds) != 0)
+    /* etcd cannot bind to a hostname. */
+    bool binds_all = is_hostname || strcmp(flags->listen, flags->host) != 0;
+
+    buf_printf(out, is_ipv6 ? "host=[%s]; " : "host=%s; ", endpoint->host);
+    buf_printf(out, "bind=%s; client_port=%u; peer_port=%u; ",
+               binds_all ? "0.0.0.0" : "$host", endpoint->port,
+               endpoint->port + 1);
+    buf_add_text(out,
+                 "exec 3<&0; { read -r line; kill $$; } <&3 2>/dev/null & ");
+
+    /* Proxy settings or ETCD_ variables in our environment would affect
+     * etcd. */
+    buf_add_text(out, "exec env -i PATH=\"$PATH\" ${ETCD_UNSUPPORTED_ARCH:+"
+                      "ETCD_UNSUPPORTED_ARCH=$ETCD_UNSUPPORTED_ARCH} ");
+    buf_printf(out,
+               "etcd --name %s --data-dir etcd "
+               "--initial-cluster '%s' --initial-cluster-token estoraje "
+               "--initial-advertise-peer-urls http://$host:$peer_port "
+               "--listen-peer-urls http://$bind:$peer_port "
+               "--advertise-client-urls http://$host:$client_port "
+               "--listen-client-urls http://$bind:$client_port ",
+               flags->name, flags->initial_cluster);
+
+    /* Fast elections shorten failover, and dropping old views saves memory. */
+    buf_add_text(out, "--heartbeat-interval 50 --election-timeout 500 "
+                      "--snapshot-count 1000 --auto-compaction-mode revision "
+                      "--auto-compaction-retention 100 "
+                      "--logger zap --log-level error "
+                      "</dev/null >etcd.log 2>&1 3<&-");
+}
+
+/* Start the sidecar if this node should have one and it is not running. */
+static void sidecar_ensure_running(struct sidecar *sidecar) {
+    struct buf command = {0};
+    int lifeline[2];
+
+    if (node->flags.initial_cluster == NULL || node->flags.add)
         return;
-    if (node->sidecar_ends > 0) /* the child of the one before */
-        close(node->sidecar_ends);
-    say("info", "etcd is started: see %s/etcd.log", f->data);
-    fcntl(node->sidecar_ends = fds[1], F_SETFD, FD_CLOEXEC);
-    node->sidecar = fork();
-    if (node->sidecar == 0) {
-        setpgid(0, 0); /* Ctrl-C is not for it */
-        dup2(fds[0], STDIN_FILENO);
-        execl("/bin/sh", "sh", "-c", (char *)b->p, (char *)NULL);
+    if (sidecar->pid > 0 && waitpid(sidecar->pid, NULL, WNOHANG) == 0)
+        return;
+    if (pipe(lifeline) != 0)
+        return;
+    if (sidecar->lifeline_fd > 0)
+        close(sidecar->lifeline_fd); /* This ends the previous shell's job. */
+    sidecar->lifeline_fd = lifeline[1];
+    fcntl(sidecar->lifeline_fd, F_SETFD, FD_CLOEXEC);
+
+    server_log("info", "etcd is started: see %s/etcd.log",
+               node->flags.data_path);
+    sidecar_format_command(&command);
+    *buf_extend(&command, 1) = '\0';
+    sidecar->pid = fork();
+    if (sidecar->pid == 0) {
+        setpgid(0, 0); /* Ctrl-C must not stop etcd while we still need it. */
+        dup2(lifeline[0], STDIN_FILENO);
+        execl("/bin/sh", "sh", "-c", (char *)command.data, (char *)NULL);
         _exit(127);
     }
-    close(fds[0]);
+    close(lifeline[0]);
+    buf_free(&command);
 }
 
-/* ---- The directory, and who this node is. */
+/* ---- The data directory. */
 
-/* Knows who this node is: who the file `node` says, or somebody new. */
-static void node_identify(void) {
-    const struct flags *f = &node->flags;
+/* Parse the text that identity_save() wrote, including its state word. Return
+ * false if the text is corrupt. */
+static bool identity_parse(const char *text, char state[8]) {
+    const char *checksum_line = next_line(text);
+    int len = cluster_parse(text, &node->cluster);
+
+    if (len == 0 || checksum_line == NULL)
+        return false;
+    if (strtoull(checksum_line, NULL, 16) !=
+        checksum(text, (size_t)(checksum_line - text), 0))
+        return false;
+    return sscanf(text + len, "%" SCNx64 " %7s", &node->self.directory_id,
+                  state) == 2;
+}
+
+/* Draw the settings for a new cluster. If one exists, its view overrides
+ * them. */
+static void cluster_generate(struct cluster *cluster,
+                             const struct flags *flags) {
+    cluster->id = random_id();
+    cluster->hash_secret[0] = random_id();
+    cluster->hash_secret[1] = random_id();
+    cluster->replication_factor =
+        flags->replicas != 0 ? (unsigned)flags->replicas : DEFAULT_REPLICAS;
+    cluster->partition_count = flags->partitions != 0
+                                   ? (unsigned)flags->partitions
+                                   : DEFAULT_PARTITIONS;
+}
+
+/* Load our identity from the file "node", or create one in a new directory. */
+static void identity_load(void) {
+    const char *path = node->flags.data_path;
     char text[512] = "", state[8] = "";
 
-    file_read("node", text, sizeof text);
-    size_t n = strcspn(text, "\n") + 1;
-    uint64_t sum = n < sizeof text ? strtoull(text + n, NULL, 16) : 0;
-    int at = cluster_parse(text, &node->cluster);
-    if (at > 0 && sum == checksum((uint8_t *)text, n, 0))
-        sscanf(text + at, "%" SCNx64 " %7s", &node->self.id, state);
-    node->joined = strcmp(state, "joined") == 0;
-    node->known = node->joined || strcmp(state, "alone") == 0;
-    if (!node->known && strcmp(state, "new") != 0) {
+    file_read_text("node", text, sizeof text);
+    if (!identity_parse(text, state)) {
         if (text[0] != '\0' || access("view", F_OK) == 0)
-            give_up(1, "%s/node cannot be read: restore it", f->data);
-        node->self.id = random_id();
+            exit_with(EXIT_FAILURE, "%s/node cannot be read: restore it", path);
+        node->self.directory_id = random_id();
     }
-    if (!node->known) {
-        node->cluster = (struct cluster){
-            .id = random_id(),
-            .secret = {random_id(), random_id()},
-            .replicas = f->replicas != 0 ? (unsigned)f->replicas : 3,
-            .partitions = f->partitions != 0 ? (unsigned)f->partitions : 256,
-        };
-        node->loaded = node->etcd_count > 0; /* there is nothing to read */
-    }
-    if (node->joined) /* the process before may have given leases */
-        node->enter_at = now_ms() + LEASE_MS + LEASE_MS / 10;
-    if (node->joined && node->etcd_count == 0)
-        give_up(1, "%s is of a cluster: say -initialCluster or -etcd", f->data);
-    if (!node->loaded)
-        parts_make(node->cluster.partitions);
-}
-
-/* Opens and locks the directory, and goes there: all files are named as they
-   are in it. */
-static void directory_open(void) {
-    const struct flags *f = &node->flags;
-    struct flock lock = {.l_type = F_WRLCK, .l_whence = SEEK_SET};
-    int fd;
-
-    if ((mkdir(f->data, 0700) != 0 && errno != EEXIST) || chdir(f->data) != 0 ||
-        (fd = open("lock", O_RDWR | O_CREAT | O_CLOEXEC, 0666)) < 0 ||
-        fcntl(fd, F_SETLK, &lock) != 0)
-        give_up(1, "cannot use directory %s, or another process does: %s",
-                f->data, strerror(errno));
-    node->directory = open(".", O_RDONLY | O_CLOEXEC);
-    node->reserve = open("reserve", O_RDWR | O_CREAT | O_CLOEXEC, 0666);
-    room_look();
-    fsync(node->directory); /* what an earlier process has made */
-    node_identify();
-}
-
-/* ---- The process. */
-
-/* Listens on a port of -listen, or of another address, which may be missing;
-   notes which port it got. */
-static void port_serve(enum conn_kind kind, const char *host, uint64_t wanted,
-                       unsigned *port) {
-    struct endpoint at = {.port = (unsigned)wanted};
-    struct sockaddr *address = (struct sockaddr *)&at.address;
-    int on = 1;
-
-    snprintf(at.host, sizeof at.host, "%s", host);
-    endpoint_find(&at, AI_PASSIVE);
-    errno = EADDRNOTAVAIL;
-    int fd = at.n > 0 ? socket(address->sa_family, SOCK_STREAM, 0) : -1;
-    if (fd < 0 ||
-        setsockopt(fd, SOL_SOCKET, SO_REUSEADDR, &on, sizeof on) != 0 ||
-        bind(fd, address, at.n) != 0 || listen(fd, 1024) != 0 ||
-        getsockname(fd, address, &at.n) != 0) {
-        if (host == node->flags.listen)
-            give_up(1, "cannot listen on %s, port %u: %s", host,
-                    (unsigned)wanted, strerror(errno));
-        if (fd >= 0)
-            close(fd);
+    node->has_joined_cluster = strcmp(state, IDENTITY_JOINED) == 0;
+    node->is_identity_saved =
+        node->has_joined_cluster || strcmp(state, IDENTITY_STANDALONE) == 0;
+    if (!node->is_identity_saved)
+        cluster_generate(&node->cluster, &node->flags);
+    if (!node->has_joined_cluster)
         return;
+
+    /* Rule 8: our previous incarnation may have just granted a lease. */
+    node->untracked_leases_until = now_ms() + LEASE_GRANT_MS;
+    if (node_is_standalone())
+        exit_with(EXIT_FAILURE,
+                  "%s is of a cluster: say -initialCluster or -etcd", path);
+}
+
+/* Create the data directory if needed, make it the working directory, and lock
+ * it. The lock lasts as long as the process. Return false on failure. */
+static bool directory_enter(const char *path) {
+    struct flock lock = {.l_type = F_WRLCK, .l_whence = SEEK_SET};
+
+    if (mkdir(path, 0700) != 0 && errno != EEXIST)
+        return false;
+    if (chdir(path) != 0)
+        return false;
+    int fd = open("lock", O_RDWR | O_CREAT | O_CLOEXEC, 0666);
+    return fd >= 0 && fcntl(fd, F_SETLK, &lock) == 0;
+}
+
+static void directory_open(const char *path) {
+    if (!directory_enter(path))
+        exit_with(EXIT_FAILURE,
+                  "cannot use directory %s, or another process does: %s", path,
+                  strerror(errno));
+    node->disk.directory_fd = open(".", O_RDONLY | O_CLOEXEC);
+    node->disk.reserve_fd = open("reserve", O_RDWR | O_CREAT | O_CLOEXEC, 0666);
+    disk_check_space();
+
+    /* An earlier process may have crashed before it synced its files' names. */
+    fsync(node->disk.directory_fd);
+    identity_load();
+
+    /* A new node in a cluster has no logs, and learns the number of partitions
+     * from its first view. */
+    if (node->is_identity_saved || node_is_standalone())
+        partitions_create(node->cluster.partition_count);
+    else
+        node->recovery.is_startup_done = true;
+}
+
+/* ---- Sockets, signals and threads. */
+
+/* Listen on a host and port. If *port is 0, set it to the port that the system
+ * picks. Return 0 or an errno. */
+static int listener_open(enum conn_kind kind, const char *host,
+                         unsigned *port) {
+    struct endpoint endpoint = {.port = *port};
+    struct sockaddr *address = (struct sockaddr *)&endpoint.address;
+    int enabled = 1;
+
+    snprintf(endpoint.host, sizeof endpoint.host, "%s", host);
+    endpoint_resolve(&endpoint, AI_PASSIVE);
+    if (endpoint.address_len == 0)
+        return EADDRNOTAVAIL;
+    int fd = socket(address->sa_family, SOCK_STREAM, 0);
+    if (fd < 0)
+        return errno;
+    if (setsockopt(fd, SOL_SOCKET, SO_REUSEADDR, &enabled, sizeof enabled) !=
+            0 ||
+        bind(fd, address, endpoint.address_len) != 0 ||
+        listen(fd, LISTEN_BACKLOG) != 0 ||
+        getsockname(fd, address, &endpoint.address_len) != 0) {
+        int error = errno;
+
+        close(fd);
+        return error;
     }
-    *port = ntohs(((struct sockaddr_in *)address)->sin_port); /* IPv6, too */
-    conn_touch(conn_add(fd, kind));
+    /* The port is at the same offset in IPv4 and IPv6 addresses. */
+    *port = ntohs(((struct sockaddr_in *)address)->sin_port);
+    conn_schedule(conn_create(fd, kind));
+    return 0;
 }
 
-static void on_signal(int number) {
-    if (signals != 0) /* a second one ends it at once */
-        _exit(1);
-    signals = number;
+/* Listen on the -listen address, and return the port. Exit on failure. */
+static unsigned listener_open_or_exit(enum conn_kind kind,
+                                      uint64_t flag_value) {
+    unsigned port = (unsigned)flag_value;
+    int error = listener_open(kind, node->flags.listen, &port);
+
+    if (error != 0)
+        exit_with(EXIT_FAILURE, "cannot listen on %s, port %u: %s",
+                  node->flags.listen, port, strerror(error));
+    return port;
 }
 
-static void process_prepare(void) {
-    struct sigaction action = {.sa_handler = on_signal};
-    pthread_t thread;
+static volatile sig_atomic_t is_stop_requested;
+
+/* The first signal starts a clean shutdown, and a second one exits at once. */
+static void handle_stop_signal(int number) {
+    (void)number;
+    if (is_stop_requested)
+        _exit(EXIT_FAILURE);
+    is_stop_requested = 1;
+}
+
+static void signals_install(void) {
+    struct sigaction action = {.sa_handler = handle_stop_signal};
 
     sigaction(SIGTERM, &action, NULL);
     sigaction(SIGINT, &action, NULL);
-    if (signal(SIGHUP, on_signal) == SIG_IGN) /* by nohup */
-        signal(SIGHUP, SIG_IGN);
+    if (signal(SIGHUP, handle_stop_signal) == SIG_IGN)
+        signal(SIGHUP, SIG_IGN); /* We were started by nohup. */
     signal(SIGPIPE, SIG_IGN);
     signal(SIGXFSZ, SIG_IGN);
-    signal(SIGCHLD, SIG_IGN); /* in a container others leave us theirs */
-    if (pipe(node->todo) != 0 || pipe(node->done) != 0)
-        give_up(1, "cannot make a pipe: %s", strerror(errno));
-    socket_prepare(node->todo[1]); /* the loop does not wait for jobs */
-    fcntl(node->todo[0], F_SETFD, FD_CLOEXEC);
-    fcntl(node->done[1], F_SETFD, FD_CLOEXEC);
-    conn_add(node->done[0], WAKE);
-    pthread_mutex_init(&node->todo_lock, NULL);
-    for (int i = 0; i < 32; i++) /* some may wait for names for long */
-        if (pthread_create(&thread, NULL, jobs_run, NULL) != 0)
-            give_up(1, "cannot start a thread");
+    signal(SIGCHLD,
+           SIG_IGN); /* As process 1 of a container, we reap orphans. */
 }
 
-/* Makes the node of a command line, up to where its loop begins. */
+static void workers_start(struct workers *workers) {
+    pthread_t thread;
+
+    if (pipe(workers->job_pipe) != 0 || pipe(workers->result_pipe) != 0)
+        exit_with(EXIT_FAILURE, "cannot make a pipe: %s", strerror(errno));
+
+    /* The workers' ends of the pipes block, and the event loop's ends do
+     * not. */
+    socket_configure(workers->job_pipe[1]);
+    fcntl(workers->job_pipe[0], F_SETFD, FD_CLOEXEC);
+    fcntl(workers->result_pipe[1], F_SETFD, FD_CLOEXEC);
+    conn_create(workers->result_pipe[0], CONN_JOB_PIPE);
+    pthread_mutex_init(&workers->read_lock, NULL);
+    for (int i = 0; i < WORKER_COUNT; i++)
+        if (pthread_create(&thread, NULL, worker_main, NULL) != 0)
+            exit_with(EXIT_FAILURE, "cannot start a thread");
+}
+
+/* If the flags ask for something other than running a node, do that and
+ * exit. */
+static void flags_run_command(const struct flags *flags) {
+    if (flags->help)
+        flags_print_help();
+    else if (flags->version)
+        puts("estoraje " PROGRAM_VERSION);
+    else if (flags->dump != NULL)
+        log_dump(flags->dump);
+    else
+        return;
+    exit(fflush(stdout) == 0 ? EXIT_SUCCESS : EXIT_FAILURE);
+}
+
+/* Create the node from its command line. The event loop can run afterwards. */
 static void node_start(char **argv) {
-    node = memory_zeroed(1, sizeof *node);
-    const struct flags *f = &node->flags;
+    node = xcalloc(1, sizeof *node);
+    struct flags *flags = &node->flags;
 
-    flags_parse(&node->flags, argv);
-    if (f->help)
-        flags_help();
-    else if (f->version)
-        puts("estoraje " VERSION);
-    else if (f->dump != NULL)
-        log_dump(f->dump);
-    if (f->help || f->version || f->dump != NULL)
-        exit(fflush(stdout) != 0);
-    flags_check();
-    node->me = NODES_MAX;
-    node->now = node->etcd_heard = now_ms();
-    node->self.process = random_id();
-    snprintf(node->self.name, NAME_LIMIT + 1, "%s", f->name);
-    snprintf(node->self.zone, HOST_LIMIT + 1, "%s",
-             f->zone ? f->zone : f->host);
-    snprintf(node->self.host, HOST_LIMIT + 1,
-             strchr(f->host, ':') ? "[%s]" : "%s", f->host);
-    process_prepare();
-    directory_open();
-    descriptors_prepare();
-    port_serve(CLIENTS, f->listen, f->port, &node->self.port);
-    if (address_own(f->listen, 0)) /* localhost is this one for some */
-        port_serve(CLIENTS, "::1", node->self.port, &node->self.port);
-    sidecar_step();
+    flags_parse(flags, argv + 1);
+    flags_run_command(flags);
+    flags_apply(flags);
+    node->my_slot = NO_SLOT;
+    node->now = now_ms();
+    node->etcd.last_response_at = node->now;
+    node->planner.promote_after = node->now + PROMOTE_BATCH_MS;
+    node->self.incarnation = random_id();
+    signals_install();
+    workers_start(&node->workers);
+    directory_open(flags->data_path);
+    conns_set_limit();
+    node->self.port = listener_open_or_exit(CONN_CLIENT_LISTENER, flags->port);
+
+    /* Some clients resolve "localhost" to ::1, so we also try to listen
+     * there. */
+    if (host_resolves_to_loopback(flags->listen, 0))
+        listener_open(CONN_CLIENT_LISTENER, "::1", &node->self.port);
+    sidecar_ensure_running(&node->sidecar);
 }
 
-/* ------------------------------------------------------------------ The loop
+/* ---------------------------------------------------------------- Event loop
  *
- * node_turn() is one round of it. Clients get 20 ms of that to be read, and 20
- * to be answered, so that heartbeats are in time; as a rule it takes less than
- * 50 ms. If two are more than 500 ms apart, the node takes it that it slept,
- * node_slept(). Before that stands what a connection goes through: it is
- * accepted, something has come, a turn ends, too much time has passed, it is
- * freed.
+ * One iteration, loop_iterate(), does the following:
+ *
+ *   1. Wait in poll().
+ *   2. Read from the sockets, and handle the messages from other nodes.
+ *   3. If a tick is due, run the timers. Ticks are normally 20 ms apart.
+ *   4. Advance recovery, the scheduled partitions and compaction.
+ *   5. Advance the queued requests.
+ *   6. Advance the clients, send all output, and free dead connections.
+ *
+ * Because output is sent only in step 6, everything that one iteration produces
+ * for a node is batched into one send(). Every step that could take long has a
+ * time budget, so heartbeats stay punctual under any load.
  */
 
-/* Takes new connections, as many as there are descriptors for; others wait. Of
-   those that descriptors_prepare() has kept 32 are for nodes. */
-static void conn_accept(const struct conn *listener) {
-    unsigned most = node->conns_max + (listener->kind == NODES ? 32 : 0);
+#define TICK_MS            20
+#define FAST_TICK_MS       2
+#define HOUSEKEEPING_MS    1000
+#define CLIENT_BUDGET_MS   20   /* For clients, in each of steps 2 and 6. */
+#define PAUSE_THRESHOLD_MS 500  /* See loop_excuse_peers(). */
+#define COLD_AFTER_MS      1000 /* See loop_poll(). */
+#define COLD_POLL_MS       5
+#define ACCEPT_BATCH       64
 
-    for (int i = 0; i < 64 && node->conn_count < most; i++) {
+#define LINK_TIMEOUT_MS     2000 /* TCP would keep trying for minutes. */
+#define RESOLVE_AGAIN_MS    2000 /* An unreachable peer may have moved. */
+#define HEADER_TIMEOUT_MS   10000
+#define CLIENT_TIMEOUT_MS   75000 /* Longer than a load balancer's. */
+#define LINGER_MS           2000  /* After our last response. */
+#define FULL_DISK_READY_MS  10000 /* See node_announce_ready(). */
+#define SHUTDOWN_MS         2000  /* For requests in flight. */
+#define SHUTDOWN_SYNC_MS    4000  /* The same, plus the final syncs. */
+#define SHUTDOWN_ITERATIONS 3     /* See shutdown_step(). */
+#define STATS_HOLD_MS       60000
+
+/* Records to compact in an iteration that has other work, or that has none. */
+#define COMPACT_RECORDS_BUSY 10
+#define COMPACT_RECORDS_IDLE 400
+
+/* ---- Input. */
+
+/* Handle a message that is only accepted from a member of the view. */
+static void handle_member_message(struct conn *link,
+                                  const struct message *message) {
+    switch (message->type) {
+    case MESSAGE_HEARTBEAT_REPLY:
+        handle_heartbeat_reply(link, message);
+        break;
+    case MESSAGE_FETCH:
+        handle_fetch(link, message);
+        break;
+    case MESSAGE_ACK:
+        handle_ack(link, message);
+        break;
+    case MESSAGE_READ:
+    case MESSAGE_WRITE:
+    case MESSAGE_LIST:
+        handle_request(link, message);
+        break;
+    case MESSAGE_RESULT:
+        handle_result(link, message);
+        break;
+    default:
+        handle_leader_message(link, message);
+        break;
+    }
+}
+
+/* Handle a message from another node. Return false if the link must be
+ * closed. */
+static bool handle_message(struct conn *link, const struct message *message) {
+    if (node->view == NULL)
+        return false;
+    if (link_awaits_hello(link))
+        return handle_hello(link, message);
+
+    /* These two may come from a node that our view does not include yet. */
+    if (message->type == MESSAGE_HEARTBEAT) {
+        handle_heartbeat(link, message);
+        return true;
+    }
+    if (message->type == MESSAGE_VIEW) {
+        view_adopt(view_parse(message->body), message->view.etcd_revision);
+        return true;
+    }
+    if (link->remote.slot == NO_SLOT ||
+        message->partition_id >= node->partition_count)
+        return false;
+    handle_member_message(link, message);
+    return true;
+}
+
+static void link_read(struct conn *link) {
+    struct message message;
+    int error = conn_receive(link);
+
+    if (error != 0) {
+        conn_fail(link, error);
+        return;
+    }
+    while (!link->is_dead) {
+        enum parse_result result = message_receive(link, &message);
+
+        if (result == PARSE_INCOMPLETE)
+            break;
+        if (result == PARSE_INVALID || !handle_message(link, &message))
+            conn_close(link);
+    }
+    buf_shrink(&link->in);
+}
+
+static void etcd_read(struct conn *conn) {
+    if (conn_receive(conn) == 0)
+        return;
+    etcd_handle_response(&node->etcd, buf_slice(&conn->in));
+    conn_close(conn);
+}
+
+/* Buffer a client's input. A client that has finished sending may still be
+ * waiting for responses, so its connection stays open for now. */
+static void client_read(struct conn *conn, short events) {
+    if (events & (POLLHUP | POLLERR))
+        conn_close(conn);
+    else if (conn_receive(conn) != 0)
+        conn->client.has_sent_eof = true;
+}
+
+/* Accept connections until there are `limit` in total. The rest have to
+ * wait. */
+static void listener_accept(const struct conn *listener, enum conn_kind kind,
+                            unsigned limit) {
+    for (int i = 0; i < ACCEPT_BATCH && node->loop.conn_count < limit; i++) {
         int fd = accept(listener->fd, NULL, NULL);
 
         if (fd < 0)
             return;
-        conn_touch(conn_add(fd, listener->kind == CLIENTS ? CLIENT : PEER));
+        conn_schedule(conn_create(fd, kind));
     }
 }
 
-/* Takes the jobs that are done. */
-static void jobs_done(void) {
-    struct job *job;
-
-    while (read(node->done[0], &job, sizeof job) == sizeof job) {
-        struct endpoint *at = job->endpoint;
-
-        if (job->fd >= 0)
-            log_sync_done(job);
-        else if (strcmp(at->host, job->found.host) == 0 &&
-                 at->port == job->found.port)
-            *at = job->found; /* and nobody is looking any more */
-        free(job);
-    }
-}
-
-/* Something can be read or written, or has gone wrong. Then a client is not
-   read any more: a request that waits refers to what came before. */
-static void conn_ready(struct conn *c, short events) {
-    bool broken = c->kind == CLIENT && events & (POLLHUP | POLLERR);
-
-    if (c->dead)
+/* Handle the events that poll() has reported for a connection. */
+static void conn_handle_events(struct conn *conn, short events) {
+    if (conn->is_dead)
         return;
-    conn_touch(c);
-    if (c->kind == CLIENTS || c->kind == NODES)
-        conn_accept(c);
-    else if (c->kind == WAKE)
-        jobs_done();
-    else if (events & POLLOUT && conn_unsent(c) > 0)
-        conn_flush(c);
-    if (c->kind <= WAKE || events == POLLOUT)
+    conn_schedule(conn);
+    if ((events & POLLOUT) && conn_unsent_bytes(conn) > 0)
+        conn_flush(conn);
+    if (events == POLLOUT)
         return;
-    if (!broken && conn_receive(c)) {
-        if (c->kind >= LINK)
-            node_read(c);
-        return;
+
+    switch (conn->kind) {
+    case CONN_CLIENT_LISTENER:
+        listener_accept(conn, CONN_CLIENT, node->loop.conn_limit);
+        break;
+    case CONN_PEER_LISTENER:
+        listener_accept(conn, CONN_LINK_INBOUND,
+                        node->loop.conn_limit + SPARE_LINKS);
+        break;
+    case CONN_JOB_PIPE:
+        jobs_collect();
+        break;
+    case CONN_CLIENT:
+        client_read(conn, events);
+        break;
+    case CONN_ETCD:
+        etcd_read(conn);
+        break;
+    case CONN_LINK_OUTBOUND:
+    case CONN_LINK_INBOUND:
+        link_read(conn);
+        break;
     }
-    if (c->kind == ETCD)
-        etcd_read(c);
-    c->closed = c->kind == CLIENT && !broken; /* it may wait for answers */
-    if (!c->closed)
-        conn_close(c);
 }
 
-/* Frees a connection. Nothing may refer to it from now on. */
-static void conn_free(struct conn *c) {
-    struct conn *last = node->conns[--node->conn_count];
+/* Move every connection except idle clients to the front of the poll array. */
+static void loop_sort_hot_first(struct loop *loop) {
+    loop->hot_count = 0;
+    for (unsigned i = 0; i < loop->conn_count; i++) {
+        struct conn *conn = loop->conns[i];
+        struct pollfd entry = loop->polls[i];
 
-    if (node->peers[c->place].links[c->link] == c)
-        node->peers[c->place].links[c->link] = NULL;
-    for (unsigned i = 0; i < node->partitions && c->kind >= LINK; i++) {
-        struct part *part = &node->parts[i];
-
-        if (part->leader == c)
-            part->leader = NULL;
-        for (unsigned k = 0; k < part->count; k++)
-            if (part->followers[k].to == c)
-                part->followers[k].to = NULL, part->followers[k].at = 0;
-        part_touch(part);
+        if (conn->kind == CONN_CLIENT &&
+            node->now > conn->last_io_at + COLD_AFTER_MS)
+            continue;
+        conn_place(loop->conns[loop->hot_count], loop->polls[loop->hot_count],
+                   i);
+        conn_place(conn, entry, loop->hot_count++);
     }
-    for (size_t i = 0; i < node->waiting_count; i++) {
-        if (node->waiting[i].from == c)
-            node->waiting[i].from = NULL;
-        if (node->waiting[i].to == c)
-            node->waiting[i].to = NULL;
-    }
-    if (node->etcd == c)
-        node->etcd = NULL;
-    conn_put(last, node->polls[node->conn_count], c->index);
-    close(c->fd);
-    buf_free(&c->in);
-    buf_free(&c->out);
-    buf_free(&c->head);
-    buf_free(&c->key);
-    buf_free(&c->page);
-    free(c);
 }
 
-/* What a connection waits for. */
-static short conn_events(const struct conn *c) {
-    size_t left = conn_unsent(c);
-    bool reads = !c->closed;
+/* Step 1. Wait for events, and return the number of connections that have some.
+ *
+ * The cost of poll() grows with the number of connections, even if they are
+ * idle. So as long as the recently active, "hot" connections have events, we
+ * poll the "cold" ones only every COLD_POLL_MS. */
+static int loop_poll(struct loop *loop, int timeout_ms) {
+    bool has_cold_conns = loop->hot_count < loop->conn_count;
+    bool is_full_poll_due = node->now >= loop->last_full_poll_at + COLD_POLL_MS;
 
-    if (c->kind == CLIENT)
-        reads &= !c->busy && !c->full && c->state <= BODIES &&
-                 left < (c->ending ? 1 : UNSENT_MAX);
-    if (c->kind == CLIENTS)
-        reads = node->conn_count < node->conns_max && node->stopping == 0;
-    return (short)((reads ? POLLIN : 0) | (left > 0 || c->full ? POLLOUT : 0));
+    if (has_cold_conns && !is_full_poll_due && !node_is_stopping()) {
+        int ready_count = poll(loop->polls, loop->hot_count, 0);
+
+        if (ready_count != 0)
+            return ready_count;
+    }
+    loop->last_full_poll_at = node->now;
+    loop_sort_hot_first(loop);
+    return poll(loop->polls, loop->conn_count, timeout_ms);
 }
 
-/* Ends the turn for a connection: sends what there is, all together, and frees
-   it if it is dead. */
-static void conn_end_turn(struct conn *c) {
-    if (!c->dead && conn_unsent(c) > 0)
-        conn_flush(c);
-    c->active = false;
-    if (c->ending && conn_unsent(c) == 0) {
-        shutdown(c->fd, SHUT_WR); /* closed, it might be reset before the answer
-                                     was read */
-        c->in.at = c->in.n;
+/* Step 2. Once the budget is spent, clients wait for the next iteration. */
+static void loop_read(struct loop *loop, int ready_count) {
+    uint64_t deadline = now_ms() + CLIENT_BUDGET_MS;
+
+    for (unsigned i = 0; i < loop->conn_count && ready_count > 0; i++) {
+        if (loop->polls[i].revents == 0)
+            continue;
+        if (loop->conns[i]->kind == CONN_CLIENT && now_ms() >= deadline)
+            continue;
+        conn_handle_events(loop->conns[i], loop->polls[i].revents);
+        loop->polls[i].revents = 0;
+        ready_count--;
     }
-    if (c->dead || (c->closed && !c->busy && !c->full && conn_unsent(c) == 0))
-        conn_free(c);
+}
+
+/* ---- Output. */
+
+/* Free a connection, and drop all references to it. */
+static void conn_free(struct conn *conn) {
+    struct loop *loop = &node->loop;
+
+    if (conn_is_link(conn)) {
+        struct peer *peer = &node->peers[conn->remote.slot];
+
+        if (peer->links[conn->remote.link_kind] == conn)
+            peer->links[conn->remote.link_kind] = NULL;
+        for (unsigned i = 0; i < node->partition_count; i++)
+            partition_forget_link(&node->partitions[i], conn);
+    }
+    requests_forget_conn(conn);
+    if (node->etcd.conn == conn)
+        node->etcd.conn = NULL;
+
+    /* The last connection takes its place in the poll array. */
+    loop->conn_count--;
+    conn_place(loop->conns[loop->conn_count], loop->polls[loop->conn_count],
+               conn->poll_index);
+    close(conn->fd);
+    buf_free(&conn->in);
+    buf_free(&conn->out);
+    buf_free(&conn->client.headers);
+    buf_free(&conn->client.key);
+    buf_free(&conn->client.listing.prefix);
+    buf_free(&conn->client.listing.page);
+    free(conn);
+}
+
+/* Return true if we want more input from a client. This is the backpressure
+ * that keeps a fast sender from filling our memory. */
+static bool client_wants_input(const struct conn *conn) {
+    const struct client *client = &conn->client;
+    size_t unsent = conn_unsent_bytes(conn);
+
+    if (client->has_sent_eof || client->has_pending_request ||
+        client->is_paused)
+        return false;
+    if (client->state != CLIENT_HEADERS && client->state != CLIENT_BODY)
+        return false;
+    return client->is_closing ? unsent == 0 : unsent < OUTPUT_MAX;
+}
+
+/* Return the events to poll a connection for. */
+static short conn_wanted_events(const struct conn *conn) {
+    bool wants_input = true;
+    bool wants_output = conn_unsent_bytes(conn) > 0 || conn->client.is_paused;
+
+    if (conn->kind == CONN_CLIENT)
+        wants_input = client_wants_input(conn);
+    if (conn->kind == CONN_CLIENT_LISTENER)
+        wants_input = node->loop.conn_count < node->loop.conn_limit &&
+                      !node_is_stopping();
+    return (short)((wants_input ? POLLIN : 0) | (wants_output ? POLLOUT : 0));
+}
+
+/* Send a connection's output. Then free the connection if it is finished, or
+ * else prepare it for the next poll(). */
+static void conn_finish_iteration(struct conn *conn) {
+    const struct client *client = &conn->client;
+
+    if (!conn->is_dead && conn_unsent_bytes(conn) > 0)
+        conn_flush(conn);
+    conn->is_scheduled = false;
+    bool is_flushed = conn_unsent_bytes(conn) == 0;
+
+    /* Closing a socket that has unread input would reset the connection, and
+     * the client could lose our response. So we discard input until it
+     * closes. */
+    if (client->is_closing && is_flushed) {
+        shutdown(conn->fd, SHUT_WR);
+        conn->in.consumed = conn->in.len;
+    }
+    bool has_work =
+        client->has_pending_request || client->is_paused || !is_flushed;
+    if (conn->is_dead || (client->has_sent_eof && !has_work))
+        conn_free(conn);
     else
-        node->polls[c->index].events = conn_events(c);
+        node->loop.polls[conn->poll_index].events = conn_wanted_events(conn);
 }
 
-/* Ends connections on which nothing moves. */
-static void conn_expire(struct conn *c) {
-    bool sent = conn_unsent(c) == 0;
+/* Step 6. Clients take turns, one step at a time. Once the budget is spent, the
+ * remaining ones stay scheduled for the next iteration. */
+static void loop_write(struct loop *loop) {
+    uint64_t deadline = now_ms() + CLIENT_BUDGET_MS;
+    size_t deferred_count = 0;
 
-    if (c->kind >= LINK && node->now > c->heard + STUCK_MS)
-        conn_close(c); /* TCP would try for minutes */
-    if (c->kind != CLIENT || c->busy)
+    for (size_t i = 0; i < loop->scheduled_count; i++) {
+        struct conn *conn = loop->scheduled[i];
+        bool is_client = conn->kind == CONN_CLIENT;
+
+        if (is_client && now_ms() >= deadline) {
+            loop->polls[conn->poll_index].events = 0;
+            loop->scheduled[deferred_count++] = conn;
+        } else if (is_client && client_step(conn)) {
+            /* Move it to the back of the queue. */
+            conn->is_scheduled = false;
+            conn_schedule(conn);
+        } else {
+            conn_finish_iteration(conn);
+        }
+    }
+    loop->scheduled_count = deferred_count;
+    if (deferred_count > 0)
+        loop->has_more_work = true;
+}
+
+/* ---- Timers. */
+
+/* Disconnect a client that is idle, or too slow at sending its headers. */
+static void client_check_timeouts(struct conn *conn) {
+    const struct client *client = &conn->client;
+    bool was_flushed = conn_unsent_bytes(conn) == 0;
+
+    if (client->has_pending_request)
         return;
-    if (!sent) /* poll() waits for more room than a slow reader makes */
-        conn_flush(c);
-    if (node->now > c->moved + (c->ending && sent ? STOP_MS : STALL_MS) ||
-        (sent && c->in.n > c->in.at && c->state == HEADS && !c->active &&
-         node->now > c->began + HEADER_MS))
-        conn_close(c);
+
+    /* poll() reports a socket as writable only when it has plenty of space. A
+     * slow reader may be making progress without ever freeing that much. */
+    if (!was_flushed)
+        conn_flush(conn);
+
+    bool is_lingering = client->is_closing && was_flushed;
+    if (node->now >
+        conn->last_io_at + (is_lingering ? LINGER_MS : CLIENT_TIMEOUT_MS))
+        conn_close(conn);
+
+    bool awaits_headers = client->state == CLIENT_HEADERS &&
+                          buf_pending(&conn->in) > 0 && was_flushed &&
+                          !conn->is_scheduled;
+    if (awaits_headers &&
+        node->now > client->header_wait_since + HEADER_TIMEOUT_MS)
+        conn_close(conn);
 }
 
-/* What is due once a second. */
-static void node_second(void) {
+static void conns_check_timeouts(struct loop *loop) {
+    for (unsigned i = loop->conn_count; i-- > 0;) {
+        struct conn *conn = loop->conns[i];
+
+        if (conn->kind == CONN_CLIENT)
+            client_check_timeouts(conn);
+        if (conn_is_link(conn) &&
+            node->now > conn->last_received_at + LINK_TIMEOUT_MS)
+            conn_close(conn);
+
+        /* Update its events, in case a listener can accept connections
+         * again. */
+        conn_schedule(conn);
+    }
+}
+
+/* Sync every log that has unsynced records, and sample the logs' versions. */
+static void logs_housekeeping(struct loop *loop) {
+    bool is_sample_due =
+        node->now > loop->versions_sampled_at + UPLOAD_GRACE_MS;
+
+    if (is_sample_due)
+        loop->versions_sampled_at = node->now;
+    if (!node->recovery.is_startup_done)
+        return;
+    for (unsigned i = 0; i < node->partition_count; i++) {
+        struct partition *partition = &node->partitions[i];
+
+        log_start_sync(&partition->log);
+        if (is_sample_due) {
+            partition->old_version = partition->recent_version;
+            partition->recent_version = partition->log.last_version;
+        }
+    }
+    if (node->compaction.partition != NULL)
+        log_start_sync(&node->compaction.copy);
+}
+
+/* Do the work that is due once a second. */
+static void loop_housekeeping(struct loop *loop) {
     time_t now = time(NULL);
-    struct tm tm = {0};
+    struct tm utc = {0};
 
-    sidecar_step();
-    node->second = node->now + 1000;
-    gmtime_r(&now, &tm);
-    strftime(node->date, sizeof node->date,
-             " \r\nCache-Control: no-cache\r\n"
-             "Date: %a, %d %b %Y %H:%M:%S GMT",
-             &tm);
-    for (unsigned i = node->conn_count; i-- > 0;) {
-        conn_expire(node->conns[i]);
-        conn_touch(node->conns[i]); /* what was too much may fit now */
-    }
-    for (unsigned i = 0; i < NODES_MAX; i++)
-        if (node->now > node->peers[i].heard + STUCK_MS)
-            node->peers[i].endpoint.n = 0; /* it may be elsewhere now */
-    bool later = node->now > node->aged + UPLOAD_MS;
-    node->aged = later ? node->now : node->aged;
-    for (struct part *part = node->parts;
-         node->loaded && part < node->parts + node->partitions; part++) {
-        log_sync(&part->log);
-        part->old = later ? part->recent : part->old;
-        part->recent = later ? part->log.last : part->recent;
-    }
-    if (node->compacting != NULL)
-        log_sync(&node->copy);
+    loop->next_housekeeping_at = node->now + HOUSEKEEPING_MS;
+    gmtime_r(&now, &utc);
+    strftime(node->http_date, sizeof node->http_date,
+             "%a, %d %b %Y %H:%M:%S GMT", &utc);
+    sidecar_ensure_running(&node->sidecar);
+    conns_check_timeouts(loop);
+    for (unsigned slot = 0; slot < NODES_MAX; slot++)
+        if (node->now > node->peers[slot].last_heard_at + RESOLVE_AGAIN_MS)
+            node->peers[slot].endpoint.address_len = 0;
+    logs_housekeeping(loop);
 }
 
-/* What is due every few milliseconds, and needs no event. */
-static void node_tick(void) {
-    node->ticked = node->now;
-    node->soon = false;
-    if (node->now >= node->second)
-        node_second();
-    if (!node->loaded)
+static void peers_tick(void) {
+    for (unsigned slot = 0; slot < NODES_MAX; slot++) {
+        if (!slot_is_peer(slot))
+            continue;
+        peer_maintain_links(slot);
+
+        /* While another replica is down, our slow disk is better than none. */
+        if (peer_is_unreachable(slot) && view_has_replicas_on(node->view, slot))
+            node->disk.slow_until = 0;
+    }
+}
+
+/* Schedule every partition, and let leaders append their own records. */
+static void partitions_tick(void) {
+    for (unsigned i = 0; i < node->partition_count; i++) {
+        struct partition *partition = &node->partitions[i];
+
+        partition_schedule(partition);
+        if (!partition_is_leader(partition) || !partition_is_active(partition))
+            continue;
+        if (partition_is_transferring_leadership(partition))
+            continue;
+
+        /* After a forced takeover, a partial copy may be all that is left. A
+         * record beyond its horizon makes it count as complete. */
+        if (log_is_partial_copy(&partition->log))
+            leader_append_tombstone(partition, empty_slice);
+        uploads_collect_garbage(partition);
+    }
+}
+
+/* Print the "ready" line the first time that we have caught up. With a full
+ * disk that may never happen, so in that case we only wait for a while. */
+static void node_announce_ready(void) {
+    if (node->has_been_ready || node->my_slot == NO_SLOT)
         return;
-    if (node->self.peer_port == 0) /* until now it refused: so the others know
-                                      that the last process has ended */
-        port_serve(NODES, node->flags.listen, node->flags.peer_port,
-                   &node->self.peer_port);
-    etcd_step();
+    bool has_given_up = node->disk.is_full &&
+                        node->now > node->member_since + FULL_DISK_READY_MS;
+    if (!node_is_caught_up() && !has_given_up)
+        return;
+    node->has_been_ready = true;
+    if (node->flags.peer_port == 0)
+        server_log("info", "free port taken: peerPort=%u",
+                   node->self.peer_port);
+    print_line("ready ", "http://%s:%u", node->self.host, node->self.port);
+}
+
+/* Step 3. */
+static void loop_tick(struct loop *loop) {
+    loop->last_tick_at = node->now;
+    loop->wants_fast_tick = false;
+    if (node->now >= loop->next_housekeeping_at)
+        loop_housekeeping(loop);
+    if (!node->recovery.is_startup_done)
+        return;
+
+    /* The peer port stays closed during recovery, which tells the other nodes
+     * that our previous incarnation has exited. */
+    if (node->self.peer_port == 0)
+        node->self.peer_port =
+            listener_open_or_exit(CONN_PEER_LISTENER, node->flags.peer_port);
+    etcd_step(&node->etcd);
     if (node->view == NULL)
         return;
-    for (unsigned i = 0; i < NODES_MAX; i++)
-        if (i != node->me && node->view->members[i].id != 0)
-            peer_connect(i);
-    if (node->now >= node->beaten + BEAT_MS) {
-        room_look();
-        compact_choose();
-        beats_send();
+    peers_tick();
+    if (node->now >= loop->next_heartbeat_at) {
+        loop->next_heartbeat_at = node->now + HEARTBEAT_MS;
+        disk_check_space();
+        compaction_start_next(&node->compaction);
+        report_refresh();
+        heartbeats_send();
     }
-    memset(node->touched, 1, node->partitions);
-    for (unsigned i = 0; i < node->partitions; i++)
-        if (node->parts[i].state == OPEN && part_leads(&node->parts[i]) &&
-            !part_yields(&node->parts[i]))
-            uploads_clean(&node->parts[i]);
-    if (!node->was_ready && node->me < NODES_MAX &&
-        (node_whole() || /* with a full disk it may never be */
-         (node->full && node->now > node->peers[node->me].heard + HEADER_MS))) {
-        node->was_ready = true;
-        if (node->flags.peer_port == 0)
-            say("info", "free port taken: peerPort=%u", node->self.peer_port);
-        say(NULL, "ready http://%s:%u", node->self.host, node->self.port);
-    }
+    partitions_tick();
+    node_announce_ready();
 }
 
-/* Waits until something happens. poll() asks the kernel about every descriptor,
-   and thousands of idle ones would cost more than the requests of all others.
-   So those that had anything to do lately stand in front, and as long as there
-   is something about them the rest is looked at every LOOK_MS only. */
-static int node_wait(int timeout) {
-    if (node->now < node->looked + LOOK_MS && node->hot < node->conn_count &&
-        node->stopping == 0) {
-        int ready = poll(node->polls, node->hot, 0);
+/* This process was paused or starved of CPU time. Restart the timeouts, so that
+ * we do not blame our peers or our disk for that. */
+static void loop_excuse_peers(struct loop *loop, uint64_t pause_ms) {
+    for (unsigned slot = 0; slot < NODES_MAX; slot++) {
+        struct peer *peer = &node->peers[slot];
 
-        if (ready != 0)
-            return ready;
-    }
-    node->looked = node->now;
-    node->hot = 0;
-    for (unsigned i = 0; i < node->conn_count; i++) {
-        struct conn *c = node->conns[i];
-        struct pollfd waits = node->polls[i];
-
-        if (c->kind == CLIENT && node->now > c->moved + LEASE_MS)
-            continue;
-        conn_put(node->conns[node->hot], node->polls[node->hot], i);
-        conn_put(c, waits, node->hot++);
-    }
-    return poll(node->polls, node->conn_count, timeout);
-}
-
-/* Reads what has come on any connection, so many of which have something. */
-static void conns_read(int ready) {
-    uint64_t until = now_ms() + TICK_MS; /* then clients wait */
-
-    for (unsigned i = 0; ready > 0 && i < node->conn_count; i++)
-        if (node->polls[i].revents != 0 &&
-            (node->conns[i]->kind != CLIENT || now_ms() < until)) {
-            conn_ready(node->conns[i], node->polls[i].revents);
-            node->polls[i].revents = 0;
-            ready--;
-        }
-}
-
-/* This process was stopped, or got no time: the others were not silent. If they
-   went on without it, their view_offer() tells it so. */
-static void node_slept(uint64_t since) {
-    for (unsigned i = 0; i < NODES_MAX; i++) {
-        struct peer *p = &node->peers[i];
-
-        if (p->heard != p->excused) /* once: it may have ended meanwhile */
-            p->heard = p->excused = node->now;
-    }
-    for (unsigned i = 0; i < node->conn_count; i++)
-        node->conns[i]->heard = node->now;
-    for (unsigned i = 0; i < node->partitions; i++)
-        if (node->now > since + STUCK_MS) /* nor need it be the disk */
-            node->parts[i].log.synced_at = node->now;
-}
-
-/* Goes on with clients, and sends what there is to be sent, all together. After
-   some milliseconds the other clients wait for the next turn. */
-static void conns_step(void) {
-    uint64_t until = now_ms() + TICK_MS;
-    size_t kept = 0;
-
-    for (size_t i = 0; i < node->active_count; i++) {
-        struct conn *c = node->active[i];
-
-        if (c->kind == CLIENT && now_ms() >= until) {
-            node->polls[c->index].events = 0; /* before its turn none is read */
-            node->active[kept++] = c;
-        } else if (c->kind == CLIENT && client_step(c)) {
-            c->active = false; /* it goes on behind the others */
-            conn_touch(c);
-        } else {
-            conn_end_turn(c);
+        /* A peer is excused only once per reply. Otherwise a node that pauses
+         * all the time would never notice a failure. */
+        if (peer->last_heard_at != peer->excused_at) {
+            peer->last_heard_at = node->now;
+            peer->excused_at = node->now;
         }
     }
-    node->active_count = kept;
-    node->at_once |= kept > 0;
+    for (unsigned i = 0; i < loop->conn_count; i++)
+        loop->conns[i]->last_received_at = node->now;
+    if (pause_ms <= SLOW_SYNC_MS)
+        return;
+    for (unsigned i = 0; i < node->partition_count; i++)
+        node->partitions[i].log.job_started_at = node->now;
 }
 
-/* One round of the loop: waits for something to happen, and does all that is to
-   be done about it. */
-static void node_turn(void) {
-    const uint64_t before = node->now;
-    int tick = node->soon || !node->was_ready ? 2 : TICK_MS;
-    int ready = node_wait(node->at_once ? 0 : tick);
-    uint64_t began = now_ms();
+/* ---- One iteration. */
 
-    node->at_once = false;
-    conns_read(ready);
-    node->now = now_ms(); /* who is silent is judged after all was read */
-    if (node->now > before + LEASE_MS / 2)
-        node_slept(before);
-    if (node->now >= node->ticked + (uint64_t)tick)
-        node_tick();
-    if (!node->loaded || node->loading < node->partitions)
-        load_step();
-    for (unsigned i = 0; node->view != NULL && i < node->partitions; i++)
-        if (node->touched[i]) {
-            node->touched[i] = 0;
-            part_step(&node->parts[i]);
+static void partitions_step(struct loop *loop) {
+    for (unsigned i = 0; i < node->partition_count; i++) {
+        if (loop->is_partition_scheduled[i]) {
+            loop->is_partition_scheduled[i] = false;
+            partition_step(&node->partitions[i]);
         }
-    if (node->compacting != NULL && node->now > before) /* once a millisecond */
-        compact_step(ready > 0 && !node->full ? 10 : 400);
+    }
+}
+
+static void stats_record_iteration(struct stats *stats, uint64_t duration_ms) {
+    bool has_expired = node->now > stats->longest_iteration_at + STATS_HOLD_MS;
+
+    if (duration_ms >= stats->longest_iteration_ms || has_expired) {
+        stats->longest_iteration_ms = duration_ms;
+        stats->longest_iteration_at = node->now;
+    }
+}
+
+static void loop_iterate(struct loop *loop) {
+    const struct recovery *recovery = &node->recovery;
+    bool is_hurried = loop->wants_fast_tick || !node->has_been_ready;
+    int tick_ms = is_hurried ? FAST_TICK_MS : TICK_MS;
+    int ready_count = loop_poll(loop, loop->has_more_work ? 0 : tick_ms);
+    uint64_t started_at = now_ms();
+
+    loop->has_more_work = false;
+    loop_read(loop, ready_count);
+
+    /* Time advances only after reading, so that no peer times out while its
+     * heartbeat reply is waiting in our socket. */
+    uint64_t previous_now = node->now;
+    node->now = now_ms();
+    uint64_t elapsed_ms = node->now - previous_now;
+    if (elapsed_ms > PAUSE_THRESHOLD_MS)
+        loop_excuse_peers(loop, elapsed_ms);
+    if (node->now >= loop->last_tick_at + (uint64_t)tick_ms)
+        loop_tick(loop);
+
+    if (!recovery->is_startup_done ||
+        recovery->next_partition < node->partition_count)
+        recovery_step();
+    if (node->view != NULL)
+        partitions_step(loop);
+
+    /* Compaction gets at most one batch per millisecond. */
+    if (node->compaction.partition != NULL && elapsed_ms > 0) {
+        bool should_yield = ready_count > 0 && !node->disk.is_full;
+
+        compaction_step(&node->compaction, should_yield ? COMPACT_RECORDS_BUSY
+                                                        : COMPACT_RECORDS_IDLE);
+    }
     requests_step();
-    conns_step();
-    if (node->partitions > 0)
-        node->at_once |= memchr(node->touched, 1, node->partitions) != NULL;
-    uint64_t took = now_ms() - began;
-    if (took >= node->longest || node->now > node->longest_at + 60000) {
-        node->longest = took;
-        node->longest_at = node->now;
-    }
+    loop_write(loop);
+    if (memchr(loop->is_partition_scheduled, true, node->partition_count) !=
+        NULL)
+        loop->has_more_work = true;
+    stats_record_iteration(&node->stats, now_ms() - started_at);
 }
 
-/* Whether a node that was told to stop has no more to do: others lead what it
-   led, since replica_order() puts it behind them, and know it; all requests are
-   answered. */
-static bool node_may_end(void) {
-    const struct view *v = node->view;
-    bool busy = node->waiting_count > 0;
+/* ---- Shutdown.
+ *
+ * A stopping node accepts no new clients and declines leadership, so the next
+ * view moves it to the back of its replica sets. It exits when its requests are
+ * done, or after SHUTDOWN_MS. The other nodes then evict it as usual. */
 
-    if (node->stopping == 0) {
-        say("info", "stopping");
-        node->stopping = node->now;
-        node->beaten = 0; /* the others hear of it at once */
-    }
-    if (v == NULL || node->now > node->stopping + STOP_MS)
-        return true;
-    for (unsigned i = 0; i < node->partitions; i++)
-        busy |= v->shares[i].count > 1 && v->shares[i].holders[0] == node->me;
-    for (unsigned i = 0; i < NODES_MAX; i++)
-        busy |= v->members[i].id != 0 && !peer_silent(i) && i != node->me &&
-                node->peers[i].view < v->number;
-    for (unsigned i = 0; i < node->conn_count; i++) {
-        const struct conn *c = node->conns[i];
+/* Return true if other nodes lead our partitions, and all live peers know
+ * it. */
+static bool shutdown_has_transferred_leadership(void) {
+    for (unsigned i = 0; i < node->partition_count; i++) {
+        const struct partition *partition = &node->partitions[i];
 
-        busy |= conn_unsent(c) > 0 ||
-                (c->kind == CLIENT && (c->state > HEADS || c->in.n > c->in.at));
+        if (partition_is_leader(partition) && partition->replicas->count > 1)
+            return false;
     }
-    node->idle = busy ? 0 : node->idle + 1;
-    return node->idle > 2; /* what others passed on before they knew has come */
+    for (unsigned slot = 0; slot < NODES_MAX; slot++)
+        if (slot_is_peer(slot) && !peer_is_unreachable(slot) &&
+            node->peers[slot].view_number < node->view->number)
+            return false;
+    return true;
 }
 
-/* Ends the process, with all on the disk, if that takes no longer than it may:
-   the system has the rest. */
-static void __attribute__((noreturn)) node_end(void) {
-    for (unsigned i = 0; i < node->partitions; i++) {
-        struct log *log = &node->parts[i].log;
+static bool shutdown_has_finished_requests(const struct loop *loop) {
+    for (unsigned i = 0; i < loop->conn_count; i++) {
+        const struct conn *conn = loop->conns[i];
 
-        if (log->synced == log->last || log->failed || !log->loaded ||
-            now_ms() > node->stopping + 2 * STOP_MS || fsync(log->fd) != 0)
+        if (conn_unsent_bytes(conn) > 0)
+            return false;
+        if (conn->kind != CONN_CLIENT)
             continue;
-        log->synced = log->last;
-        log_head_write(log);
+        if (conn->client.state != CLIENT_HEADERS || buf_pending(&conn->in) > 0)
+            return false;
     }
-    fsync(node->directory);
-    exit(0);
+    return node->requests.count == 0;
+}
+
+/* Start or continue shutting down. Return true when it is time to exit. */
+static bool shutdown_step(struct loop *loop) {
+    if (!node_is_stopping()) {
+        server_log("info", "stopping");
+        loop->stopping_since = node->now;
+        loop->next_heartbeat_at = 0; /* Refresh our report at once. */
+    }
+    if (node->view == NULL || node->now > loop->stopping_since + SHUTDOWN_MS)
+        return true;
+
+    /* Stay for a few more iterations, for requests that are on their way to
+     * us. */
+    if (shutdown_has_transferred_leadership() &&
+        shutdown_has_finished_requests(loop))
+        loop->idle_iterations++;
+    else
+        loop->idle_iterations = 0;
+    return loop->idle_iterations >= SHUTDOWN_ITERATIONS;
+}
+
+/* Sync the logs and exit. If time runs out, the kernel writes the rest
+ * later. */
+static void NORETURN shutdown_finish(const struct loop *loop) {
+    for (unsigned i = 0; i < node->partition_count; i++) {
+        struct log *log = &node->partitions[i].log;
+
+        if (log->synced_version == log->last_version || log->io_error != 0 ||
+            !log->is_indexed)
+            continue;
+        if (now_ms() > loop->stopping_since + SHUTDOWN_SYNC_MS)
+            continue;
+        if (fsync(log->fd) == 0) {
+            log->synced_version = log->last_version;
+            log_write_header(log);
+        }
+    }
+    fsync(node->disk.directory_fd);
+    exit(EXIT_SUCCESS);
+}
+
+/* ---- main(). */
+
+static void stdio_prepare(void) {
+    int fd;
+
+    /* If stderr were closed, a data file could get its number and receive our
+     * log lines. Fill any gaps among the first three file descriptors. */
+    do
+        fd = open("/dev/null", O_RDWR);
+    while (fd >= 0 && fd <= STDERR_FILENO);
+    close(fd);
+
+    /* Reopen a terminal as non-blocking, so that it cannot stall the node. */
+    if (isatty(STDERR_FILENO)) {
+        fd = open("/dev/stderr", O_WRONLY | O_NOCTTY | O_NONBLOCK | O_CLOEXEC);
+        dup2(fd, STDERR_FILENO);
+    }
 }
 
 int main(int argc, char **argv) {
-    int fd;
-
     (void)argc;
-    while ((fd = open("/dev/null", O_RDWR)) >= 0 && fd < 3)
-        ; /* else log lines would go into the first data files */
-    close(fd);
-    if (isatty(STDERR_FILENO)) /* one that nobody reads would block us */
-        dup2(open("/dev/stderr", O_WRONLY | O_NOCTTY | O_NONBLOCK | O_CLOEXEC),
-             STDERR_FILENO);
+    stdio_prepare();
     node_start(argv);
-    while (signals == 0 || !node_may_end())
-        node_turn();
-    node_end();
+    for (;;) {
+        if (is_stop_requested && shutdown_step(&node->loop))
+            shutdown_finish(&node->loop);
+        loop_iterate(&node->loop);
+    }
 }

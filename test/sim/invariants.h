@@ -9,15 +9,17 @@ static bool invariants_are_enabled;
 /* Called just before a compacted copy replaces a log. The copy must remember
  * when each large value was replaced, since clients may still be reading it. */
 static void check_compacted_log(const struct host *host) {
-    const struct log *log = &node->compacting->log, *copy = &node->copy;
+    const struct log *log = &node->compaction.partition->log,
+                     *copy = &node->compaction.copy;
 
     if (!invariants_are_enabled)
         return;
     for (size_t i = 0; i < log->upload_count; i++)
         for (size_t k = 0; k < copy->upload_count; k++)
             if (log->uploads[i].id == copy->uploads[k].id &&
-                log->uploads[i].last > copy->uploads[k].last &&
-                log->uploads[i].pieces == log->uploads[i].end)
+                log->uploads[i].last_used_version >
+                    copy->uploads[k].last_used_version &&
+                log->uploads[i].chunk_count == log->uploads[i].chunk_end)
                 run_fail("compaction on %s forgot when a large value was "
                          "replaced",
                          host->name);
@@ -29,22 +31,23 @@ static void check_invariants(struct host *host) {
 
     if (!invariants_are_enabled)
         return;
-    if (n == NULL || n->view == NULL || n->me == NODES_MAX ||
+    if (n == NULL || n->view == NULL || n->my_slot == NO_SLOT ||
         sim.may_lose_writes) {
         memset(host->was_non_replica, 0, sizeof host->was_non_replica);
         return;
     }
-    for (unsigned p = 0; p < n->partitions; p++) {
-        const struct part *part = &n->parts[p];
-        bool is_replica = share_has(part->share, n->me);
+    for (unsigned p = 0; p < n->partition_count; p++) {
+        const struct partition *part = &n->partitions[p];
+        bool is_replica = replica_set_contains(part->replicas, n->my_slot);
         bool is_promoted = is_replica && host->was_non_replica[p];
 
         for (unsigned i = 0; is_promoted && i < HOST_COUNT; i++) {
             const struct node *other = hosts[i].process.node;
 
-            if (other != NULL && other->view != NULL && part->log.loaded &&
-                other->parts[p].share->epoch <= part->share->epoch &&
-                other->parts[p].log.settled > part->log.last)
+            if (other != NULL && other->view != NULL && part->log.is_indexed &&
+                other->partitions[p].replicas->epoch <= part->replicas->epoch &&
+                other->partitions[p].log.commit_version >
+                    part->log.last_version)
                 run_fail("%s became a replica without all committed records",
                          host->name);
         }
@@ -56,24 +59,27 @@ static void check_invariants(struct host *host) {
  * cluster has not converged, or NULL if it has. */
 
 static const char *partition_divergence(const struct node *n, unsigned id) {
-    const struct share *replicas = &n->view->shares[id];
-    const struct part *partition = &n->parts[id];
+    const struct replica_set *replicas = &n->view->replica_sets[id];
+    const struct partition *partition = &n->partitions[id];
     const struct log *log = &partition->log;
 
     /* The ring is empty if every node was asked to leave. */
-    if (n->copies > 0 &&
-        (replicas->count != n->copies ||
-         memcmp(replicas->holders, n->ring + id * n->copies, n->copies) != 0))
+    if (n->ring.replica_count > 0 &&
+        (replicas->count != n->ring.replica_count ||
+         memcmp(replicas->slots, n->ring.slots + id * n->ring.replica_count,
+                n->ring.replica_count) != 0))
         return "a partition is not on the nodes that the ring assigns to it";
-    if (share_has(replicas, n->me) && partition->state < OPEN)
+    if (replica_set_contains(replicas, n->my_slot) &&
+        partition->state != PARTITION_ACTIVE)
         return "a partition is not active";
     if (sim.phase != PHASE_HEALING)
         return NULL;
 
-    if (share_rank(replicas, n->me) == 0 && log->settled < log->last)
+    if (replica_set_rank(replicas, n->my_slot) == 0 &&
+        log->commit_version < log->last_version)
         return "a write is not committed";
     for (size_t i = 0; i < log->upload_count; i++) {
-        if (log->uploads[i].key == 0)
+        if (log->uploads[i].owner_hash == 0)
             return "unreferenced chunks have not been removed";
     }
     return NULL;
@@ -90,18 +96,20 @@ static const char *host_divergence(const struct host *host) {
         return "a node is about to fail";
     if (host_actor(host)->wake_at > sim.now + 100 * MS)
         return "a node is paused";
-    if (n->view == NULL || n->me == NODES_MAX)
+    if (n->view == NULL || n->my_slot == NO_SLOT)
         return "a node has not joined";
-    if (n->view->members[n->me].status != READY && n->copies > 0)
+    if (n->view->members[n->my_slot].status != MEMBER_READY &&
+        n->ring.replica_count > 0)
         return "a node is still joining or leaving";
 
     for (unsigned slot = 0; slot < NODES_MAX; slot++) {
-        bool is_peer = slot != n->me && n->view->members[slot].id != 0;
+        bool is_peer =
+            slot != n->my_slot && n->view->members[slot].directory_id != 0;
 
-        if (is_peer && n->now > n->peers[slot].heard + 2 * BEAT_MS)
+        if (is_peer && n->now > n->peers[slot].last_heard_at + 2 * HEARTBEAT_MS)
             return "a node is missing heartbeats";
     }
-    for (unsigned id = 0; id < n->partitions; id++) {
+    for (unsigned id = 0; id < n->partition_count; id++) {
         const char *reason = partition_divergence(n, id);
 
         if (reason != NULL)
@@ -148,7 +156,7 @@ static const char *cluster_divergence(void) {
     if (view == NULL)
         return "every node has exited";
     for (unsigned slot = 0; slot < NODES_MAX; slot++) {
-        if (view->members[slot].id != 0)
+        if (view->members[slot].directory_id != 0)
             member_count++;
     }
     if (member_count != running_count)

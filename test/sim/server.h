@@ -5,10 +5,10 @@
  */
 
 /* Smaller limits let a short run reach the code for large amounts of data. */
-#define COMPACT_MIN 1000
-#define BLOCK       1000
-#define UPLOAD_MS   500
-#define SLOW_MS     50
+#define COMPACT_MIN_BYTES 1000
+#define CHUNK_SIZE        1000
+#define UPLOAD_GRACE_MS   500
+#define SLOW_DISK_MS      50
 
 #define abort()                        sys_exit(-1)
 #define accept(fd, address, size)      sys_accept(fd)
@@ -80,34 +80,35 @@ static void server_step(struct host *host) {
     /* There are no worker threads, so their jobs run between iterations. */
     if (process->job_done_at != 0 && process->job_done_at <= sim.now) {
         process->job_done_at = 0;
-        job_step();
+        worker_step();
     }
-    if (process->is_stopping && node_may_end())
-        node_end();
-    node_turn();
+    if (process->is_stopping && shutdown_step(&node->loop))
+        shutdown_finish(&node->loop);
+    loop_iterate(&node->loop);
 }
 
 /* ---- Inspecting a running server. */
 
 static bool server_has_queued_job(const struct host *host) {
-    return handle_from_fd(host->process.node->todo[0])->head != NULL;
+    return handle_from_fd(host->process.node->workers.job_pipe[0])->head !=
+           NULL;
 }
 
 /* Return the number of replicas that the ring assigns to each partition. */
 static unsigned server_replica_count(const struct host *host) {
-    return host->process.node->copies;
+    return host->process.node->ring.replica_count;
 }
 
 static unsigned server_partition_count(const struct host *host) {
-    return host->process.node->partitions;
+    return host->process.node->partition_count;
 }
 
 static bool server_has_latest_view(const struct host *host) {
-    return host->process.node->revision == sim_etcd.revision;
+    return host->process.node->etcd.view_revision == sim_etcd.revision;
 }
 
 static bool server_is_proposing_view(const struct host *host) {
-    return host->process.node->etcd_swaps;
+    return host->process.node->etcd.is_swap;
 }
 
 struct log_file {
@@ -118,12 +119,12 @@ struct log_file {
 
 static struct log_file server_log_file(const struct host *host,
                                        unsigned partition_id) {
-    const struct log *log = &host->process.node->parts[partition_id].log;
+    const struct log *log = &host->process.node->partitions[partition_id].log;
 
     return (struct log_file){.name = log->name,
                              .inode =
                                  log->fd >= 0 ? inode_from_fd(log->fd) : NULL,
-                             .header_size = LOG_HEAD};
+                             .header_size = LOG_HEADER_SIZE};
 }
 
 /* Describe the node's state in the partition that holds `key`. Return false if
@@ -138,17 +139,19 @@ static bool server_describe_partition(const struct host *host, const char *key,
 
     if (n->view == NULL)
         return false;
-    ring_hash((const uint8_t *)key, strlen(key), n->cluster.secret, hash);
-    const struct part *part = &n->parts[ring_partition(hash[0], n->partitions)];
+    ring_hash((const uint8_t *)key, strlen(key), n->cluster.hash_secret, hash);
+    const struct partition *part =
+        &n->partitions[ring_partition(hash[0], n->partition_count)];
     const struct log *log = &part->log;
-    for (unsigned i = 0; i < part->share->count; i++)
+    for (unsigned i = 0; i < part->replicas->count; i++)
         snprintf(replicas + strlen(replicas), 8, " %s",
-                 n->view->members[part->share->holders[i]].name);
+                 n->view->members[part->replicas->slots[i]].name);
     snprintf(text, size,
              "epoch %" PRIu64 ", replicas%s: %s, last %" PRIu64
              ".%u, committed %" PRIu64 ".%u",
-             part->share->epoch, replicas, states[part->state], log->last >> 32,
-             (unsigned)log->last, log->settled >> 32, (unsigned)log->settled);
+             part->replicas->epoch, replicas, states[part->state],
+             log->last_version >> 32, (unsigned)log->last_version,
+             log->commit_version >> 32, (unsigned)log->commit_version);
     return true;
 }
 
