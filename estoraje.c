@@ -61,6 +61,7 @@
  *   A record is corrupt       log_mark_corrupt(), local_log_has_failed()
  *   A disk is full            disk_check_space(), partition_find_full_disk()
  */
+#include <assert.h>
 #include <ctype.h>
 #include <errno.h>
 #include <fcntl.h>
@@ -4043,6 +4044,12 @@ static bool partition_has_joined_epoch(const struct partition *partition) {
 /* Every change of state goes through this function. */
 static void partition_set_state(struct partition *partition,
                                 enum partition_state state) {
+    /* Rules 1 and 4: an epoch cannot skip a state. */
+    if (state == PARTITION_RECOVERING)
+        assert(partition->state == PARTITION_WAITING);
+    if (state == PARTITION_ACTIVE)
+        assert(partition->state == PARTITION_RECOVERING);
+
     partition->state = state;
     partition->state_since = node->now;
 }
@@ -4088,6 +4095,8 @@ static int leader_append(struct partition *partition, struct record *record) {
     uint64_t epoch_start = partition->replicas->epoch << COUNTER_BITS;
     bool is_delete = record->kind == RECORD_TOMBSTONE;
 
+    assert(partition_is_leader(partition));
+    assert(partition_is_active(partition));
     record_set_version(record, max(log->last_version, epoch_start) + 1);
     int error = log_append(log, record, is_delete ? USE_RESERVE : KEEP_RESERVE);
     if (error != 0)
@@ -4240,6 +4249,21 @@ static void leader_announce_commit(struct partition *partition) {
     leader->is_commit_announced = true;
 }
 
+/* Rules 1, 2 and 5. Assert that every replica, and every learner that may be
+ * promoted, has acknowledged `version`. */
+static void leader_assert_replicated(const struct partition *partition,
+                                     uint64_t version) {
+    const struct leader *leader = &partition->leader;
+
+    assert(log_ackable_version(&partition->log) >= version);
+    for (unsigned i = 0; i < leader->follower_count; i++) {
+        const struct progress *follower = &leader->followers[i];
+
+        if (!follower->is_learner || follower->is_caught_up)
+            assert(follower->match_version >= version);
+    }
+}
+
 /* Step 4. This is the only place where records become committed. It also
  * activates a new epoch, once every replica has our whole log (rule 1). */
 static void leader_advance_commit(struct partition *partition) {
@@ -4249,11 +4273,13 @@ static void leader_advance_commit(struct partition *partition) {
     if (!partition_is_active(partition)) {
         if (replicated_version != log->last_version)
             return;
+        leader_assert_replicated(partition, log->last_version);
         partition_set_state(partition, PARTITION_ACTIVE);
     }
     if (replicated_version > log->commit_version) {
         log->commit_version = replicated_version; /* The commit point. */
         partition->leader.is_commit_announced = false;
+        leader_assert_replicated(partition, log->commit_version);
     }
     if (!partition->leader.is_commit_announced)
         leader_announce_commit(partition);
@@ -4265,6 +4291,8 @@ static void handle_commit(struct partition *partition,
                           const struct message *message) {
     if (partition->follower.state != FOLLOWER_STREAMING)
         return; /* It was sent before our latest FETCH arrived. */
+    if (!partition_is_replica(partition))
+        return; /* A correct leader never sends COMMIT to a learner. */
     if (!partition_is_active(partition))
         partition_set_state(partition, PARTITION_ACTIVE);
     partition->is_log_verified = true;
@@ -4300,6 +4328,7 @@ static struct progress *leader_add_follower(struct partition *partition,
                                             unsigned slot) {
     struct leader *leader = &partition->leader;
 
+    assert(leader->follower_count < FOLLOWERS_MAX);
     struct progress *follower = &leader->followers[leader->follower_count++];
     *follower = (struct progress){
         .slot = slot,
@@ -4474,6 +4503,10 @@ static void leader_start_stream(struct partition *partition,
     struct log *log = &partition->log;
     struct log_position start;
 
+    /* Rule 1: a leader never overrules a replica that is ahead of it. */
+    if (!follower->is_learner && !partition_is_active(partition))
+        assert(follower->fetch_version <= log->last_version);
+
     if (!log_seek(log, follower->fetch_version, &start))
         return;
 
@@ -4517,6 +4550,8 @@ static void handle_truncate(struct partition *partition,
     uint64_t version = message->truncate.version;
     bool logs_match = log->last_version == version;
     bool has_extra_records = log->last_version > version;
+
+    assert(!partition_is_leader(partition));
 
     /* Rule 7: we cannot go back to a point before our own horizon. */
     bool crosses_horizon =
@@ -4620,12 +4655,50 @@ static void follower_step(struct partition *partition) {
     }
 }
 
+/* Assert what must hold for a partition between any two steps. */
+static void partition_check_invariants(const struct partition *partition) {
+    const struct leader *leader = &partition->leader;
+    const struct follower *follower = &partition->follower;
+    const struct log *log = &partition->log;
+
+    if (log->is_indexed)
+        assert(log->synced_version <= log->last_version);
+
+    /* Rule 3: only replicas serve requests. */
+    if (partition_is_active(partition))
+        assert(partition_is_replica(partition));
+
+    /* Rule 4: nothing is replicated before we have joined the epoch. */
+    assert((follower->link == NULL) ==
+           (follower->state == FOLLOWER_DISCONNECTED));
+    if (follower->link != NULL)
+        assert(partition_has_joined_epoch(partition) &&
+               !partition_is_leader(partition));
+
+    for (unsigned i = 0; i < leader->follower_count; i++) {
+        const struct progress *progress = &leader->followers[i];
+
+        assert(partition_is_leader(partition));
+        assert((progress->link == NULL) ==
+               (progress->state == PROGRESS_DISCONNECTED));
+        if (progress->link != NULL)
+            assert(partition_has_joined_epoch(partition));
+
+        /* Rules 1 and 5: only a verified log is copied to other nodes. */
+        if (progress->state == PROGRESS_STREAMING) {
+            assert(partition->is_log_verified);
+            assert(progress->next_offset <= log->size);
+        }
+    }
+}
+
 /* Do whatever is due for a partition. This runs on every tick, and after every
  * call of partition_schedule(). */
 static void partition_step(struct partition *partition) {
     struct log *log = &partition->log;
     bool is_replica = partition_is_replica(partition);
 
+    partition_check_invariants(partition);
     if (partition->state == PARTITION_UNASSIGNED || !log->is_indexed)
         return;
     if (partition->state == PARTITION_WAITING &&
@@ -4897,6 +4970,10 @@ static void compaction_install(struct compaction *compaction) {
     struct log *log = &partition->log;
     struct log *copy = &compaction->copy;
 
+    /* Rule 7: only committed history is dropped, and the log ends as before. */
+    assert(copy->compaction_horizon <= log->commit_version);
+    assert(copy->last_version == log->last_version);
+
     if (rename(copy->name, log->name) != 0)
         return;
     node->disk.free_bytes += log->size - copy->size;
@@ -5119,6 +5196,9 @@ static void plan_evictions(struct partition *partition,
 
         if (is_ours_to_decide && replica_has_failed(partition, slot) &&
             replica_can_be_evicted(slot, healthy_count)) {
+            /* Rule 6: only an operator can override the majority. */
+            assert(healthy_count >= cluster_majority() ||
+                   node->view->members[slot].status == MEMBER_FORCED);
             continue;
         }
         next->slots[kept++] = slot;
@@ -5238,6 +5318,7 @@ static void plan_replica_set(struct partition *partition,
     if (partition_is_managed_here(partition))
         plan_order(partition, next);
     plan_surplus_removal(partition, next);
+    assert(next->count > 0);
 
     /* The counter must not overflow into the epoch part of a version. */
     uint64_t version_limit = (current->epoch << COUNTER_BITS) + COUNTER_LIMIT;
@@ -6503,6 +6584,9 @@ static void request_step(struct request *request) {
 
     bool is_throttled = request_is_throttled(request);
     if (!is_throttled && request_outcome_is_final(partition, request)) {
+        /* Rules 2 and 3: nothing uncommitted is ever revealed. */
+        assert(partition_is_replica(partition));
+        assert(request->outcome.version <= partition->log.commit_version);
         request_complete(partition, request);
     } else if (node->now >= request->deadline) {
         request_give_up(partition, request);
