@@ -685,6 +685,7 @@ struct compaction {
 struct planner {
     struct view *proposal;  /* What we think the next view should be. */
     uint64_t promote_after; /* Delays promotions in order to batch them. */
+    uint64_t members_changed_at;
 };
 
 enum etcd_problem {
@@ -5078,6 +5079,7 @@ static void compaction_step(struct compaction *compaction, int max_records) {
 #define FOLLOWER_STALL_MS  2000 /* A replica that stalls longer is evicted. */
 #define DEMOTE_DELAY_MS    1000 /* See replica_is_demoted(). */
 #define REBALANCE_DELAY_MS 500  /* The quiet time before we follow the ring. */
+#define TAKEOVER_DELAY_MS  2000 /* See plan_orphan_takeover(). */
 #define COUNTER_LIMIT      (UINT32_MAX / 2) /* Records before a new epoch. */
 #define FIRST_VIEW_RANGE   4096             /* See plan_first_view(). */
 
@@ -5292,7 +5294,8 @@ static void plan_orphan_takeover(const struct partition *partition,
     }
     bool has_data = partition->log.last_version > 0;
     bool is_preferred = ring_rank(partition->id, node->my_slot) == 0;
-    bool has_waited = node->now >= node->etcd.next_poll_at;
+    bool has_waited =
+        node->now >= node->planner.members_changed_at + TAKEOVER_DELAY_MS;
     if (has_data || (is_preferred && has_waited))
         *next = (struct replica_set){.epoch = node->planner.proposal->number,
                                      .count = 1,
@@ -5582,6 +5585,7 @@ static void view_apply_members(const struct view *old) {
     }
     if (old == NULL || !view_has_same_members(old, view)) {
         ring_compute(&node->ring, view);
+        node->planner.members_changed_at = node->now;
     }
 }
 
