@@ -1196,76 +1196,104 @@ static const struct {
     unsigned status;
     const char *format; /* Contains at most one %s; see error_format(). */
 } error_table[] = {
-    [ERR_LINE_TOO_LONG] = {414, "the request line is over 8 KiB: shorten it"},
-    [ERR_HEADERS_TOO_LONG] = {431,
-                              "the header is over 16 KiB: send fewer fields"},
-    [ERR_BAD_LINE_ENDING] = {400, "a line must end in CR LF"},
-    [ERR_BAD_REQUEST_LINE] = {400,
-                              "the request line must be METHOD /key HTTP/1.1"},
-    [ERR_BAD_PATH] = {400, "the path has bytes that must be percent-encoded"},
-    [ERR_BAD_HEADER] = {400, "a header field must be Name: value"},
+    [ERR_LINE_TOO_LONG] =
+        {414, "the request line is longer than 8 KiB; shorten the URL"},
+    [ERR_HEADERS_TOO_LONG] =
+        {431,
+         "the headers are longer than 16 KiB; send fewer or shorter headers"},
+    [ERR_BAD_LINE_ENDING] =
+        {400, "the request line and every header must end in CR LF"},
+    [ERR_BAD_REQUEST_LINE] =
+        {400, "malformed request line; expected METHOD /path HTTP/1.1"},
+    [ERR_BAD_PATH] = {400, "the URL contains #, control or non-ASCII "
+                           "characters; percent-encode them"},
+    [ERR_BAD_HEADER] = {400, "malformed header; expected Name: value"},
     [ERR_CONTROL_CHARACTER] =
-        {400, "a header field has a control character: leave it out"},
+        {400, "a header contains a control character; remove it"},
     [ERR_DUPLICATE_HEADER] = {400,
-                              "a header field is there twice: send it once"},
-    [ERR_BAD_HOST] = {400, "HTTP/1.1 wants a field Host: host:port"},
+                              "a header appears twice; send each header once"},
+    [ERR_BAD_HOST] =
+        {400, "the Host header is missing or malformed; send Host: HOST:PORT"},
     [ERR_BAD_CONTENT_LENGTH] = {400, "Content-Length must be a decimal number"},
-    [ERR_AMBIGUOUS_LENGTH] =
-        {400, "Transfer-Encoding wants HTTP/1.1, and no Content-Length"},
-    [ERR_TRANSFER_ENCODING] = {501, "the only Transfer-Encoding is chunked"},
-    [ERR_BAD_HTTP_CHUNK] = {400, "the chunks of the body are malformed"},
+    [ERR_AMBIGUOUS_LENGTH] = {400, "Transfer-Encoding requires HTTP/1.1 and "
+                                   "cannot be combined with Content-Length"},
+    [ERR_TRANSFER_ENCODING] =
+        {501,
+         "unsupported Transfer-Encoding; use chunked or send Content-Length"},
+    [ERR_BAD_HTTP_CHUNK] = {400, "malformed chunked body; each chunk must be a "
+                                 "hexadecimal size, CR LF, the data and CR LF"},
 
     [ERR_UNKNOWN_METHOD] =
-        {501, "unknown method: use GET, HEAD, PUT, POST or DELETE"},
-    [ERR_METHOD_FOR_KEY] = {405, "use GET, HEAD, PUT, POST, DELETE"},
-    [ERR_METHOD_FOR_PAGE] = {405, "use GET, HEAD"},
-    [ERR_RESERVED_PATH] =
-        {403, "/_ begins the system's paths: write the key as /%%5F..."},
-    [ERR_UNKNOWN_PATH] = {404, "no such path: GET / says which there are"},
-    [ERR_BAD_QUERY] = {400, "unknown query parameter: see GET /"},
-    [ERR_BAD_LISTING] = {400,
-                         "a listing has prefix, limit (1 to 10000), cursor"},
+        {501, "unknown method; use GET, HEAD, PUT, POST or DELETE"},
+    [ERR_METHOD_FOR_KEY] = {405, "this method is not allowed on a key; use "
+                                 "GET, HEAD, PUT, POST or DELETE"},
+    [ERR_METHOD_FOR_PAGE] = {405, "this path is read-only; use GET or HEAD"},
+    [ERR_RESERVED_PATH] = {403, "paths that begin with /_ are reserved; encode "
+                                "a key's leading underscore as %%5F"},
+    [ERR_UNKNOWN_PATH] = {404, "unknown reserved path; GET / lists the API"},
+    [ERR_BAD_QUERY] = {400, "unknown query parameter; GET / lists the API"},
+    [ERR_BAD_LISTING] = {400, "invalid listing query; the parameters are list, "
+                              "prefix, limit (1 to 10000) and cursor"},
     [ERR_BAD_KEY] = {400,
-                     "a key has 1 to 1024 bytes, and a %% in it begins %%XX"},
-    [ERR_BAD_PRECONDITION] =
-        {400, "a condition has * or entity tags, like \"0123\", \"4567\""},
-    [ERR_CONTENT_RANGE] = {400,
-                           "Content-Range is of a part: send the whole value"},
-    [ERR_CONTENT_ENCODING] =
-        {415, "Content-Encoding is not kept: send the value without it"},
-    [ERR_CONTENT_TYPE_TOO_LONG] = {400, "shorten Content-Type to 127 bytes"},
-    [ERR_UNEXPECTED_BODY] = {413,
-                             "only PUT and POST have a body: leave it out"},
-    [ERR_VALUE_TOO_LARGE] = {413, "the value is over -maxValue: see GET /"},
+                     "invalid key; it must be 1 to 1024 bytes long, and every "
+                     "%% must be followed by two hexadecimal digits"},
+    [ERR_BAD_PRECONDITION] = {400,
+                              "If-Match and If-None-Match must be * or a list "
+                              "of quoted ETags, such as \"0123\", \"4567\""},
+    [ERR_CONTENT_RANGE] = {400, "partial writes with Content-Range are not "
+                                "supported; send the whole value"},
+    [ERR_CONTENT_ENCODING] = {415, "Content-Encoding is not supported; send "
+                                   "the value without that header"},
+    [ERR_CONTENT_TYPE_TOO_LONG] =
+        {400, "Content-Type is longer than 127 bytes; shorten it"},
+    [ERR_UNEXPECTED_BODY] =
+        {413, "only PUT and POST take a body; send this request without one"},
+    [ERR_VALUE_TOO_LARGE] = {413, "the value is larger than -maxValue (%s "
+                                  "bytes); split it across several keys"},
 
-    [ERR_PRECONDITION_FAILED] = {412,
-                                 "condition fails: GET the key for its ETag"},
+    [ERR_PRECONDITION_FAILED] =
+        {412, "precondition failed; GET the key to see its current ETag"},
     [ERR_RANGE_NOT_SATISFIABLE] =
-        {416, "the range is past the end: see Content-Range"},
-    [ERR_CORRUPT_VALUE] = {500, "damaged: store it anew, or restore it"},
-    [ERR_DISK_FULL] = {507, "%s has a full disk: delete keys, or make room"},
-    [ERR_DISK_FAILED] = {503, "its leader's disk cannot write: mend it"},
-    [ERR_UPLOAD_INCOMPLETE] =
-        {503, "a disk was full, or it came too slowly: try again"},
-    [ERR_NO_LOCAL_COPY] = {503, "this node does not have it: see /_nodes/KEY"},
+        {416,
+         "the range starts beyond the end of the value, which has %s bytes"},
+    [ERR_CORRUPT_VALUE] = {500, "the stored value is corrupt; write it again "
+                                "or restore it from a backup"},
+    [ERR_DISK_FULL] =
+        {507, "node %s has a full disk; delete keys or add disk space"},
+    [ERR_DISK_FAILED] = {503, "the key's leader cannot write to its disk; "
+                              "retry, and check /_ready if this persists"},
+    [ERR_UPLOAD_INCOMPLETE] = {503,
+                               "the upload was discarded because it was too "
+                               "slow or a disk was full; send it again"},
+    [ERR_NO_LOCAL_COPY] = {503, "this node has no copy of the key's partition; "
+                                "GET /_nodes/KEY lists its replicas"},
     [ERR_REPLICA_UNREACHABLE] =
-        {503, "%s does not answer this node: start it, or mend the network; if "
-              "it is lost for good, see DELETE in GET /, with ?force"},
-    [ERR_UNAVAILABLE] = {503, "who has this key cannot answer: try again"},
-    [ERR_OUTCOME_UNKNOWN] = {504, "outcome unknown: it is done once, or never"},
+        {503, "the partition is unavailable because node %s is unreachable; "
+              "start it or check the network (if it is gone for good, see "
+              "?force in the README)"},
+    [ERR_UNAVAILABLE] =
+        {503, "the partition is temporarily unavailable; retry later"},
+    [ERR_OUTCOME_UNKNOWN] = {504, "outcome unknown: the write is applied at "
+                                  "most once; read the key before you retry"},
 
-    [ERR_RECOVERING] = {503, "this node reads its logs: try again later"},
+    [ERR_RECOVERING] = {503,
+                        "this node is still reading its logs; retry later"},
     [ERR_NOT_A_MEMBER] = {503,
-                          "this node is not in the cluster yet: see its log"},
-    [ERR_CATCHING_UP] = {503, "this node catches up: try again later"},
-    [ERR_STOPPING] = {503, "this node is stopping: ask another one"},
+                          "this node has not joined the cluster yet; retry "
+                          "later, and check its log if this persists"},
+    [ERR_CATCHING_UP] = {503, "this node is still catching up; retry later"},
+    [ERR_STOPPING] = {503, "this node is stopping; use another node"},
 
-    [ERR_BAD_SECRET] =
-        {403, "this needs Authorization: Bearer SECRET, of -secretFile"},
-    [ERR_UNKNOWN_NODE] = {404, "no node has that name: see /_cluster_status"},
-    [ERR_LAST_NODE] = {409, "no other node could take over: stop it instead"},
+    [ERR_BAD_SECRET] = {403, "missing or wrong secret; send Authorization: "
+                             "Bearer SECRET with the secret from -secretFile"},
+    [ERR_UNKNOWN_NODE] =
+        {404, "no node has that name; /_cluster_status lists the nodes"},
+    [ERR_LAST_NODE] = {409, "no other live node could take over its data; add "
+                            "a node first, or just stop this one"},
     [ERR_NODE_HAS_DATA] =
-        {409, "it is silent: wait a while, bring it back, or say ?force"},
+        {409,
+         "the node is unreachable but is still a replica; wait until it is "
+         "evicted or restart it (?force removes it anyway, and may lose data)"},
 };
 
 /* Write the message for an error. `detail` is the node name or the limit that
@@ -1340,9 +1368,10 @@ static bool is_out_of_space(int error) {
 
 static void disk_set_full(bool is_full) {
     if (is_full && !node->disk.is_full)
-        server_log("warning", "the disk is full: only deletes are taken");
+        server_log("warning", "the disk is full; writes are rejected, but "
+                              "reads and deletes still work");
     if (!is_full && node->disk.is_full)
-        server_log("warning", "the disk has room again");
+        server_log("warning", "the disk is no longer full");
     node->disk.is_full = is_full;
 }
 
@@ -1635,7 +1664,7 @@ static void index_resize(struct index *index, uint32_t home_count) {
         position =
             (uint32_t)max(position, index_home(index, old.entries[i].hash));
         if (position == index->capacity)
-            panic("the table overflows");
+            panic("index overflow");
         index->entries[position++] = old.entries[i];
     }
     free(old.entries);
@@ -1656,7 +1685,7 @@ static void index_insert(struct index *index, struct hash hash,
     while (index_is_occupied(index, gap))
         gap++;
     if (gap == index->capacity)
-        panic("the table overflows");
+        panic("index overflow");
 
     struct index_entry *entry = &index->entries[position];
     memmove(entry + 1, entry, (gap - position) * sizeof *entry);
@@ -1840,8 +1869,8 @@ static int log_append(struct log *log, const struct record *record,
  * ourselves from the partition and fetch a new copy of the log. */
 static void log_mark_corrupt(struct log *log, uint64_t offset) {
     if (!log->is_corrupt)
-        server_log("error", "damaged: file=%s byte=%" PRIu64, log->name,
-                   offset);
+        server_log("error", "found a corrupt record: file=%s offset=%" PRIu64,
+                   log->name, offset);
     log->is_corrupt = true;
 }
 
@@ -2006,7 +2035,7 @@ static void worker_step(void) {
         break;
     }
     if (write(workers->result_pipe[1], &job, sizeof job) < 0)
-        panic("a job cannot be given back");
+        panic("a worker cannot write to the result pipe");
 }
 
 static void *worker_main(void *unused) {
@@ -2123,8 +2152,8 @@ static void log_finish_job(const struct job *job) {
     log->has_job = false;
     if (job->error != 0) {
         /* After a failed fsync(), the file's contents can't be trusted. */
-        server_log("error", "the disk failed: file=%s error=\"%s\"", log->name,
-                   strerror(job->error));
+        server_log("error", "cannot sync a log: file=%s error=\"%s\"",
+                   log->name, strerror(job->error));
         log->io_error = job->error;
         log->is_indexed = true; /* A failed truncation keeps the old index. */
     } else if (job->kind == JOB_TRUNCATE) {
@@ -2172,9 +2201,10 @@ static void jobs_collect(void) {
 
 static void NORETURN exit_corrupt_log(const struct log *log, uint64_t offset) {
     exit_with(EXIT_FAILURE,
-              "%s/%s is damaged at byte %" PRIu64
-              ": remove it, and others bring it back; alone restore it, or "
-              "start with -acceptDamage",
+              "%s/%s is corrupt at byte %" PRIu64
+              "; if other replicas are healthy, move the file away and this "
+              "node will fetch a new copy; otherwise restore it from a backup, "
+              "or start with -acceptDamage to skip the unreadable records",
               node->flags.data_path, log->name, offset);
 }
 
@@ -2186,8 +2216,9 @@ static void recovery_set_aside(struct log *log) {
     close(log->fd);
     log->fd = -1;
     snprintf(new_name, sizeof new_name, "%03u.lost", log->partition_id);
-    server_log("warning", "%s was never synced, and is %s now", log->name,
-               new_name);
+    server_log("warning",
+               "%s was never synced and has no header; renamed it to %s",
+               log->name, new_name);
     rename(log->name, new_name);
 }
 
@@ -2207,10 +2238,10 @@ static void recovery_open(struct log *log) {
     case LOG_HEADER_VALID:
         if (header.cluster_id != node->cluster.id ||
             header.partition_id != log->partition_id)
-            exit_with(
-                EXIT_FAILURE,
-                "%s/%s is not the log that was here: restore it, and `node`",
-                node->flags.data_path, log->name);
+            exit_with(EXIT_FAILURE,
+                      "%s/%s belongs to another cluster or partition; restore "
+                      "it and the file \"node\" from the same backup",
+                      node->flags.data_path, log->name);
         log->compaction_horizon = header.compaction_horizon;
         log->synced_version = header.synced_version;
         break;
@@ -2293,9 +2324,9 @@ static void recovery_handle_bad_record(struct log *log, struct scan *scan) {
     else
         scan_skip_corruption(scan, log->last_version);
 
-    server_log("warning", "%s: file=%s from=%" PRIu64 " bytes=%" PRIu64,
-               is_torn_write ? "an unfinished record is cut off"
-                             : "damage is accepted",
+    server_log("warning", "%s: file=%s offset=%" PRIu64 " bytes=%" PRIu64,
+               is_torn_write ? "truncating a torn write"
+                             : "dropping corrupt records",
                log->name, log->size, scan->offset - log->size);
     if (scan->offset >= scan->end)
         recovery_truncate(log);
@@ -3054,8 +3085,11 @@ static void conns_set_limit(void) {
     limit.rlim_cur = min(limit.rlim_max, FILE_LIMIT_MAX);
     setrlimit(RLIMIT_NOFILE, &limit);
     if (limit.rlim_cur < reserved + CONNS_MIN)
-        exit_with(EXIT_FAILURE, "ulimit -n %u is too low for %u -partitions",
-                  (unsigned)limit.rlim_cur, node->cluster.partition_count);
+        exit_with(EXIT_FAILURE,
+                  "ulimit -n is %u, which is too low for %u partitions; raise "
+                  "it to at least %u",
+                  (unsigned)limit.rlim_cur, node->cluster.partition_count,
+                  (unsigned)reserved + CONNS_MIN);
     node->loop.conn_limit = (unsigned)(limit.rlim_cur - reserved);
 }
 
@@ -3324,7 +3358,7 @@ static void ring_compute(struct ring *ring, const struct view *view) {
         ring_assign(candidates, count, cluster->partition_count,
                     cluster->replication_factor, ring->slots);
     if (count > 0 && ring->replica_count == 0)
-        panic("the ring cannot be made");
+        panic("cannot compute the ring");
 
     /* ring_assign() returns indexes into `candidates`. Convert them to
      * slots. */
@@ -3631,9 +3665,10 @@ static void report_add_partition(struct node_report *report,
         replica_set_contains(partition->replicas, node->my_slot))
         report->declines_leadership = true;
     if (log->io_error != 0 || log->is_corrupt)
-        snprintf(report->disk_problem, MESSAGE_TEXT_MAX, "has failed at %s: %s",
-                 log->name,
-                 log->io_error != 0 ? strerror(log->io_error) : "damaged");
+        snprintf(report->disk_problem, MESSAGE_TEXT_MAX,
+                 "has an error in %s: %s", log->name,
+                 log->io_error != 0 ? strerror(log->io_error)
+                                    : "corrupt record");
 }
 
 /* Recompute this node's report. */
@@ -3642,9 +3677,10 @@ static void report_refresh(void) {
                                  .declines_leadership = node_is_stopping()};
 
     if (node->disk.is_full)
-        strcpy(report.disk_problem, "is full: delete keys, or make room");
+        strcpy(report.disk_problem, "is full; delete keys or add disk space");
     else if (node->now < node->disk.slow_until)
-        strcpy(report.disk_problem, "is slow: it is no replica for a while");
+        strcpy(report.disk_problem,
+               "is slow, so the node gives up its replicas for a minute");
     for (unsigned i = 0; i < node->partition_count; i++)
         report_add_partition(&report, &node->partitions[i]);
     report_store(node->my_slot, &report);
@@ -3815,7 +3851,9 @@ static void link_attach(struct conn *link) {
  * rejection after a quiet period. */
 static void link_log_rejection(void) {
     if (node->now >= node->stats.hello_rejected_at + REJECTION_QUIET_MS)
-        server_log("warning", "refused a node of another cluster or secret");
+        server_log("warning",
+                   "rejected a connection from a node that belongs to another "
+                   "cluster or has a different -secretFile");
     node->stats.hello_rejected_at = node->now;
 }
 
@@ -5358,12 +5396,13 @@ static void plan_first_view(struct view *next) {
 static void NORETURN exit_duplicate_member(const struct member *other) {
     if (other->directory_id == node->self.directory_id)
         exit_with(EXIT_FAILURE,
-                  "%s, a live node at %s:%u, has a copy of this directory: use "
-                  "an empty -dataPath",
+                  "node %s at %s:%u is already running with a copy of this "
+                  "directory; use an empty -dataPath",
                   other->name, other->host, other->port);
-    exit_with(EXIT_FAILURE,
-              "%s, a live node at %s:%u, has this -name: use another",
-              other->name, other->host, other->port);
+    exit_with(
+        EXIT_FAILURE,
+        "a node named %s is already running at %s:%u; choose another -name",
+        other->name, other->host, other->port);
 }
 
 /* Add this process to the view. It takes over the slot of our directory's
@@ -5396,7 +5435,9 @@ static bool plan_join(struct view *next) {
     else
         my_slot = view_find_directory(next, 0); /* A free slot. */
     if (my_slot == NO_SLOT)
-        exit_with(EXIT_FAILURE, "the cluster has %d nodes, and no more fit",
+        exit_with(EXIT_FAILURE,
+                  "the cluster already has the maximum of %d nodes; "
+                  "decommission one first",
                   NODES_MAX);
     next->members[my_slot] = node->self;
 
@@ -5512,20 +5553,22 @@ static void exit_if_incompatible(const struct cluster *cluster) {
 
     if (replicas_differ || partitions_differ)
         exit_with(EXIT_NO_RESTART,
-                  "-replicas %u -partitions %u are fixed: leave these out",
+                  "the cluster was created with -replicas %u -partitions %u, "
+                  "which cannot be changed; omit these flags",
                   cluster->replication_factor, cluster->partition_count);
     if (cluster_equals(cluster, &node->cluster))
         return;
     if (node->has_joined_cluster)
-        exit_with(EXIT_FAILURE,
-                  "%s has other data than this cluster: use the right etcd, or "
-                  "see README.md",
-                  flags->data_path);
+        exit_with(
+            EXIT_FAILURE,
+            "%s belongs to a different cluster than the one in etcd; check the "
+            "etcd addresses, or see \"Restoring the view\" in the README",
+            flags->data_path);
     for (unsigned i = 0; i < node->partition_count; i++)
         if (node->partitions[i].log.fd >= 0)
             exit_with(EXIT_FAILURE,
-                      "%s has other data than this cluster: use another etcd, "
-                      "or an empty -dataPath",
+                      "%s holds a standalone node's data, which cannot join an "
+                      "existing cluster; use an empty -dataPath",
                       flags->data_path);
 }
 
@@ -5535,13 +5578,15 @@ static void exit_if_removed(bool was_member) {
     unsigned slot = view_find_directory(node->view, node->self.directory_id);
 
     if (slot != NO_SLOT && was_member)
-        exit_with(EXIT_FAILURE,
-                  "%s:%u has a copy of this directory, and now its place",
-                  node->view->members[slot].host,
-                  node->view->members[slot].port);
+        exit_with(
+            EXIT_FAILURE,
+            "the node at %s:%u was started with a copy of this directory and "
+            "has replaced this node; use an empty -dataPath to join again",
+            node->view->members[slot].host, node->view->members[slot].port);
     if (slot == NO_SLOT && node->has_joined_cluster)
         exit_with(EXIT_NO_RESTART,
-                  "%s was removed: to come back it needs an empty -dataPath",
+                  "node %s was removed from the cluster; use an empty "
+                  "-dataPath to join again",
                   node->flags.name);
 }
 
@@ -5705,11 +5750,11 @@ static void view_adopt(struct view *view, uint64_t etcd_revision) {
 #define ETCD_OUTAGE_MS        2000 /* A shorter outage is not reported. */
 
 static const char *const etcd_problem_texts[] = {
-    [ETCD_OK] = "answers",
-    [ETCD_UNREACHABLE] = "cannot be reached",
-    [ETCD_TIMEOUT] = "does not answer",
-    [ETCD_BAD_RESPONSE] = "has no leader, or is something else",
-    [ETCD_VIEW_MISSING] = "has lost the view",
+    [ETCD_OK] = "is available again",
+    [ETCD_UNREACHABLE] = "is unreachable",
+    [ETCD_TIMEOUT] = "is not responding",
+    [ETCD_BAD_RESPONSE] = "returned an error and may have no leader",
+    [ETCD_VIEW_MISSING] = "has lost this cluster's view",
 };
 
 /* ---- Just enough base64 and JSON. */
@@ -5869,9 +5914,11 @@ static void etcd_finish_call(struct etcd *etcd, struct slice response) {
     etcd->next_poll_at = node->now + ETCD_POLL_MS;
     node->planner.promote_after = node->now + PROMOTE_BATCH_MS;
     if (view == NULL && node->view == NULL)
-        exit_with(EXIT_FAILURE,
-                  "this etcd does not know the cluster of %s: see README.md",
-                  node->flags.data_path);
+        exit_with(
+            EXIT_FAILURE,
+            "etcd has no view of the cluster that %s belongs to; check the "
+            "etcd addresses, or see \"Restoring the view\" in the README",
+            node->flags.data_path);
 
     bool is_ours = view != NULL &&
                    (node->view == NULL || view->cluster.id == node->cluster.id);
@@ -7152,25 +7199,30 @@ static void download_handle_chunk(struct conn *conn,
 
 /* Each $ stands for this node's URL. */
 static const char help_text[] =
-    "estoraje: any node answers for any key.\n\n"
-    "curl -T FILE $/photo.jpg  # stores a file\n"
-    "curl -d hello $/greeting  # stores a value\n"
-    "curl $/greeting  # reads it; -I: its size and ETag\n"
-    "curl -r 0-99 $/photo.jpg  # reads a part of it\n"
-    "curl -X DELETE $/greeting  # deletes it\n"
-    "curl -X PUT -d 1 -H 'If-None-Match: *' $/lock  # if absent\n"
-    "curl -X PUT -d 2 -H 'If-Match: \"ETAG\"' $/lock  # if unchanged\n"
-    "curl '$/?list&prefix=ph&limit=99'  # keys; Link: the next page\n"
-    "curl '$/greeting?stale'  # what this very node has\n"
-    "$/_ring  # a page for browsers: the cluster, as it lives\n"
-    "curl $/_cluster_status  # the nodes, and what they have\n"
-    "curl $/_nodes/greeting  # which nodes have a key, leader first\n"
-    "curl $/_nodes_discovery  # the nodes; _plain: those alive\n"
-    "curl -X DELETE $/_nodes/delete/NAME  # takes a node out\n"
-    "curl -X DELETE '$/_nodes/delete/NAME?force'  # though data is lost\n"
-    "curl $/_ready  # 200 when it serves; /_health: when it runs\n"
-    "curl $/_metrics  # figures for Prometheus\n\n"
-    "A key has up to 1024 bytes; a _ in front of it is %5F.\n";
+    "estoraje is a distributed key-value store. Any node serves any key.\n"
+    "\nKeys:\n"
+    "curl -T FILE $/photo.jpg  # Store a file.\n"
+    "curl -d hello $/greeting  # Store a value.\n"
+    "curl $/greeting  # Read it. Add -I for its size and ETag.\n"
+    "curl -r 0-99 $/photo.jpg  # Read a range of bytes.\n"
+    "curl '$/greeting?stale'  # Read this node's copy, however old.\n"
+    "curl -X DELETE $/greeting  # Delete a key.\n"
+    "curl -X PUT -d 1 -H 'If-None-Match: *' $/lock  # Write if absent.\n"
+    "curl -X PUT -d 2 -H 'If-Match: \"ETAG\"' $/lock  # Write if unchanged.\n"
+    "curl -i '$/?list&prefix=ph&limit=99'  # List keys. Link is the next "
+    "page.\n"
+    "\nThe cluster:\n"
+    "$/_ring  # Watch the cluster in a browser.\n"
+    "curl $/_cluster_status  # Show the nodes and their partitions.\n"
+    "curl $/_nodes/greeting  # Show a key's replicas, leader first.\n"
+    "curl $/_nodes_discovery  # List all nodes as JSON.\n"
+    "curl $/_nodes_discovery_plain  # List the live nodes, one per line.\n"
+    "curl $/_health  # Check that this node is running.\n"
+    "curl $/_ready  # Check that it is serving, and list any problems.\n"
+    "curl $/_metrics  # Get metrics for Prometheus.\n"
+    "curl -X DELETE $/_nodes/delete/NAME  # Decommission a node.\n"
+    "curl -X DELETE '$/_nodes/delete/NAME?force'  # Even if data is lost.\n"
+    "\nA key can have up to 1024 bytes. Write a leading underscore as %5F.\n";
 
 static void render_help(struct buf *out) {
     for (const char *c = help_text; *c != '\0'; c++) {
@@ -7179,7 +7231,7 @@ static void render_help(struct buf *out) {
         else
             buf_add(out, c, 1);
     }
-    buf_printf(out, "A value: up to %" PRIu64 " bytes.\n",
+    buf_printf(out, "A value can have up to %" PRIu64 " bytes.\n",
                node->flags.max_value);
 }
 
@@ -7200,8 +7252,8 @@ static void render_etcd_problems(struct buf *out) {
         if (server->problem == ETCD_OK)
             continue;
         buf_printf(out,
-                   "degraded: etcd %s:%u %s; %u of %u answer, and %u must, or "
-                   "the cluster cannot change: see README.md\n",
+                   "degraded: etcd at %s:%u %s; %u of %u members work, and "
+                   "failover needs %u; see \"Operations\" in the README\n",
                    server->endpoint.host, server->endpoint.port,
                    etcd_problem_texts[server->problem], working_count,
                    etcd->server_count, etcd->server_count / 2 + 1);
@@ -7219,10 +7271,14 @@ static void render_ready(struct buf *out) {
         if (!member_exists(&node->view->members[slot]))
             continue;
         if (peer_is_unreachable(slot))
-            buf_printf(out, "degraded: node %s is silent: start it\n",
+            buf_printf(out,
+                       "degraded: node %s is unreachable; start it or check "
+                       "the network\n",
                        member_name(slot));
         else if (disk_problem[0] != '\0')
-            buf_printf(out, "degraded: disk of %s %s: see README\n",
+            buf_printf(out,
+                       "degraded: the disk of node %s %s (see \"Operations\" "
+                       "in the README)\n",
                        member_name(slot), disk_problem);
     }
 }
@@ -7349,19 +7405,21 @@ static void render_metrics(struct buf *out) {
     const struct node_report *report = &node->peers[node->my_slot].report;
     const struct stats *stats = &node->stats;
 
-    render_gauge(out, "keys", (double)report->keys, "Keys that this node has.");
+    render_gauge(out, "keys", (double)report->keys,
+                 "Number of keys stored on this node.");
     render_gauge(out, "bytes", (double)report->bytes,
-                 "Bytes of their records.");
+                 "Total size of the live records on this node.");
     render_gauge(out, "etcd_up", node->etcd.problem == ETCD_OK,
-                 "Whether etcd answers, or is not needed.");
+                 "1 if etcd is available or this node is standalone.");
     render_gauge(out, "disk_full", node->disk.is_full,
-                 "Whether only deletes are taken.");
+                 "1 if writes are rejected because this node's disk is full.");
     render_gauge(out, "connections", node->loop.conn_count,
-                 "Of clients and nodes.");
+                 "Number of open connections, including listeners.");
     render_gauge(out, "longest_turn_seconds",
                  (double)stats->longest_iteration_ms / 1000,
-                 "Of the loop; kept for a minute.");
-    buf_add_text(out, "# HELP estoraje_http_requests_total Requests answered.\n"
+                 "Longest event loop iteration, held for a minute.");
+    buf_add_text(out, "# HELP estoraje_http_requests_total Number of HTTP "
+                      "responses, by status.\n"
                       "# TYPE estoraje_http_requests_total counter\n");
     for (unsigned status = 0; status < STATUS_LIMIT; status++)
         if (stats->responses[status] > 0)
@@ -7378,9 +7436,9 @@ static const char ring_html[] =
     "<meta name=color-scheme content='light dark'>\n"
     "<body style='max-width: 30rem; margin: auto; font-family: system-ui'>\n"
     "<p><label>Find the key <input value=greeting autocapitalize=off></label>\n"
-    "<p><output>Asking...</output>\n"
+    "<p><output>Loading...</output>\n"
     "<p><svg viewBox='-99 -99 198 198' fill=none stroke-width=15></svg>\n"
-    "<p>Each arc is a partition, in the colour of the node that leads it.\n"
+    "<p>Each arc is a partition, in the color of the node that leads it.\n"
     "<table style='width: 100%; text-align: right'></table>\n"
     "<script type=module>\n"
     "const [input, output, ring, table] =\n"
@@ -7402,9 +7460,9 @@ static const char ring_html[] =
     "    `<circle r=90 stroke='${color(name)}' pathLength=${leaders.length}\n"
     "      stroke-dasharray='.9 9999' stroke-dashoffset=${-i} />`).join(''))\n"
     "  const key = encodeURIComponent(input.value || 'greeting')\n"
-    "  return `Its nodes, the leader first: ${await get('/_nodes/' + key)}`\n"
+    "  return `Its replicas, leader first: ${await get('/_nodes/' + key)}`\n"
     "}\n"
-    "const failure = 'No answer: this is old.'\n"
+    "const failure = 'The node is not responding. This page is out of date.'\n"
     "for (;;) {\n"
     "  show(output, await refresh().catch(() => failure))\n"
     "  await new Promise(resolve => setTimeout(resolve, 1000))\n"
@@ -8173,47 +8231,52 @@ static const struct flag {
     const char *help;
 } flag_table[] = {
     {"name", FLAG_WORD, FIELD(name), NODE_NAME_MAX, "node1",
-     "letters, digits, .:-_"},
+     "this node's name, unique in the cluster"},
     {"host", FLAG_WORD, FIELD(host), HOST_MAX, "127.0.0.1",
-     "where all reach it"},
+     "address at which clients and nodes reach this node"},
     {"listen", FLAG_TEXT, FIELD(listen), 0, NULL,
-     "address to bind, if not -host"},
+     "address to bind (default: -host)"},
     {"port", FLAG_PORT, FIELD(port), PORT_MAX, "8000",
-     "client API; 0 takes a free one"},
+     "port for clients; 0 picks a free one"},
     {"peerPort", FLAG_PORT, FIELD(peer_port), PORT_MAX, "9000",
-     "for nodes; 0: any free"},
+     "port for other nodes; 0 picks a free one"},
     {"dataPath", FLAG_TEXT, FIELD(data_path), 0, "data", "data directory"},
     {"initialCluster", FLAG_TEXT, FIELD(initial_cluster), 0, NULL,
-     "name=peerURL,... as etcd has it: starts an etcd beside this node"},
+     "NAME=URL,...: the founding nodes and their etcd peer URLs"},
     {"add", FLAG_SWITCH, FIELD(add), 0, "false",
-     "with -initialCluster: start no etcd, use those of the nodes there"},
-    {"etcd", FLAG_TEXT, FIELD(etcd), 0, NULL, "URL[,URL...] of a running etcd"},
+     "join the nodes in -initialCluster instead of founding"},
+    {"etcd", FLAG_TEXT, FIELD(etcd), 0, NULL,
+     "URL,...: use this external etcd instead of a sidecar"},
     {"replicas", FLAG_NUMBER, FIELD(replicas), RING_REPLICAS_MAX, NULL,
-     "copies of each value [3]; fixed when the cluster is made"},
+     "copies of each key in a new cluster (default: 3)"},
     {"partitions", FLAG_POWER_OF_TWO, FIELD(partitions), RING_PARTITIONS_MAX,
-     NULL, "of the keys, a power of two up to 4096 [256]; fixed likewise"},
+     NULL, "number of partitions in a new cluster (default: 256)"},
     {"zone", FLAG_WORD, FIELD(zone), HOST_MAX, NULL,
-     "replicas differ in it [-host]"},
+     "failure domain, to spread replicas (default: -host)"},
     {"sync", FLAG_TEXT, FIELD(sync), 0, "second",
-     "always: acknowledged means on the disks; second: flushed each second"},
+     "when to sync writes to disk: always, or every second"},
     {"maxValue", FLAG_NUMBER, FIELD(max_value), VALUE_MAX, "8G",
-     "largest (K, M, G)"},
+     "largest value in bytes; K, M or G may follow"},
     {"secretFile", FLAG_TEXT, FIELD(secret_file), 0, NULL,
-     "file with a secret"},
+     "file with the secret for peers and for decommissioning"},
     {"acceptDamage", FLAG_SWITCH, FIELD(accept_damage), 0, "false",
-     "start although records are unreadable, after naming them"},
+     "start despite corrupt records, and log what is dropped"},
     {"dump", FLAG_TEXT, FIELD(dump), 0, NULL,
-     "print a log, a record a line, and exit"},
+     "print the records in this log file and exit"},
     {"debug", FLAG_SWITCH, FIELD(debug), 0, "false", "log every request"},
-    {"help", FLAG_SWITCH, FIELD(help), 0, "false", "this text"},
-    {"version", FLAG_SWITCH, FIELD(version), 0, "false", "the version"},
+    {"help", FLAG_SWITCH, FIELD(help), 0, "false", "print this text and exit"},
+    {"version", FLAG_SWITCH, FIELD(version), 0, "false",
+     "print the version and exit"},
 };
 
 static void flags_print_help(void) {
-    puts("estoraje: a distributed key-value store that you use with curl\n\n"
-         "  ./estoraje  # one node, on port 8000, data in ./data\n"
+    puts("estoraje is a distributed key-value store that you use with curl.\n"
+         "\nRun a standalone node on port 8000, with its data in ./data:\n"
+         "  ./estoraje\n"
+         "\nRun a cluster of one node with an etcd sidecar, which others can "
+         "join:\n"
          "  ./estoraje -initialCluster node1=http://127.0.0.1:2380\n"
-         "              # a cluster of one, with an etcd beside it\n");
+         "\nFlags and their defaults:");
     for (size_t i = 0; i < ARRAY_LENGTH(flag_table); i++) {
         const struct flag *flag = &flag_table[i];
 
@@ -8279,14 +8342,26 @@ static const struct flag *flag_find(const char *argument) {
         if ((dashes == 1 || dashes == 2) &&
             slice_equals(name, flag_table[i].name))
             return &flag_table[i];
-    exit_with(EXIT_NO_RESTART, "%s is no flag: see -help", argument);
+    exit_with(EXIT_NO_RESTART, "unknown option %s (see -help)", argument);
 }
 
 /* `value` is NULL if it is missing. */
 static void NORETURN exit_bad_flag_value(const struct flag *flag,
                                          const char *value) {
-    exit_with(EXIT_NO_RESTART, "-%s %s is not a value for it: %s", flag->name,
-              value != NULL ? value : "(nothing)", flag->help);
+    static const char *const formats[] = {
+        [FLAG_TEXT] = "text that is not empty",
+        [FLAG_WORD] = "up to %" PRIu64 " letters, digits and .:-_",
+        [FLAG_PORT] = "a port from 0 to %" PRIu64,
+        [FLAG_NUMBER] = "a number from 1 to %" PRIu64,
+        [FLAG_POWER_OF_TWO] = "a power of two up to %" PRIu64,
+        [FLAG_SWITCH] = "true or false"};
+    char expected[64];
+
+    if (value == NULL)
+        exit_with(EXIT_NO_RESTART, "-%s needs a value (see -help)", flag->name);
+    snprintf(expected, sizeof expected, formats[flag->kind], flag->limit);
+    exit_with(EXIT_NO_RESTART, "invalid value \"%s\" for -%s; expected %s",
+              value, flag->name, expected);
 }
 
 /* Parse a NULL-terminated list of arguments. Exit if it is invalid. */
@@ -8339,8 +8414,9 @@ static struct endpoint *etcd_add_server(struct etcd *etcd, struct slice url) {
 
 static void NORETURN exit_bad_etcd_list(const char *usage, struct slice item) {
     exit_with(EXIT_NO_RESTART,
-              "%shttp://host:port,... is wanted, up to %d, not %.*s", usage,
-              ETCD_SERVERS_MAX, (int)item.len, (const char *)item.data);
+              "invalid list entry \"%.*s\"; expected %shttp://host:port,... "
+              "with up to %d entries",
+              (int)item.len, (const char *)item.data, usage, ETCD_SERVERS_MAX);
 }
 
 static void flags_parse_etcd(const struct flags *flags) {
@@ -8374,7 +8450,9 @@ static void flags_parse_initial_cluster(const struct flags *flags) {
     }
     if (!is_listed && !flags->add)
         exit_with(EXIT_NO_RESTART,
-                  "-initialCluster lacks %s: add it, or use -add", flags->name);
+                  "this node (%s) is not listed in -initialCluster; list it, "
+                  "or use -add to join a running cluster",
+                  flags->name);
 }
 
 /* Read the start of a file as a string. Leave `text` unchanged if the file
@@ -8401,7 +8479,10 @@ static void secret_load(const char *path) {
 
     /* A line that fills the buffer may have been longer. */
     if (len == 0 || len == sizeof node->secret - 1)
-        exit_with(EXIT_NO_RESTART, "no line of 1 to 254 bytes in %s", path);
+        exit_with(EXIT_NO_RESTART,
+                  "cannot read a secret from %s; the file's first line must "
+                  "have 1 to 254 bytes",
+                  path);
 }
 
 static bool host_is_wildcard(const char *host) {
@@ -8459,14 +8540,16 @@ static void flags_apply(struct flags *flags) {
 
     node->sync_always = strcmp(flags->sync, "always") == 0;
     if (!node->sync_always && strcmp(flags->sync, "second") != 0)
-        exit_with(EXIT_NO_RESTART, "-sync %s is not always or second",
+        exit_with(EXIT_NO_RESTART,
+                  "invalid value \"%s\" for -sync; expected always or second",
                   flags->sync);
     if (flags->initial_cluster != NULL && flags->etcd != NULL)
-        exit_with(EXIT_NO_RESTART,
-                  "-initialCluster and -etcd exclude each other");
+        exit_with(
+            EXIT_NO_RESTART,
+            "-initialCluster and -etcd cannot be combined; use one of them");
     if (flags->add && flags->initial_cluster == NULL)
-        exit_with(EXIT_NO_RESTART,
-                  "-add goes with -initialCluster, which names the cluster");
+        exit_with(EXIT_NO_RESTART, "-add requires -initialCluster with the "
+                                   "founders of the cluster to join");
     if (flags->initial_cluster != NULL)
         flags_parse_initial_cluster(flags);
     if (flags->etcd != NULL)
@@ -8479,7 +8562,9 @@ static void flags_apply(struct flags *flags) {
         flags->zone = flags->host;
     if (flags_make_node_unreachable(flags))
         exit_with(EXIT_NO_RESTART,
-                  "others cannot reach -host %s: say another, or -listen too",
+                  "other nodes could not reach this node at -host %s; set "
+                  "-host to this machine's external address, and -listen if it "
+                  "must bind a different one",
                   flags->host);
 
     bool is_ipv6 = strchr(flags->host, ':') != NULL;
@@ -8494,14 +8579,14 @@ static void flags_apply(struct flags *flags) {
 static void log_dump(const char *path) {
     static const char *const kind_names[] = {[RECORD_VALUE] = "PUT",
                                              [RECORD_TOMBSTONE] = "DELETE",
-                                             [RECORD_MANIFEST] = "LARGE",
-                                             [RECORD_CHUNK] = "PIECE"};
+                                             [RECORD_MANIFEST] = "MANIFEST",
+                                             [RECORD_CHUNK] = "CHUNK"};
     struct log log = {.fd = open(path, O_RDONLY | O_CLOEXEC)};
     struct log_header header;
     struct record record;
 
     if (log_read_header(log.fd, &header) != LOG_HEADER_VALID)
-        exit_with(EXIT_FAILURE, "%s cannot be read, or is no log of estoraje",
+        exit_with(EXIT_FAILURE, "%s is unreadable or is not an estoraje log",
                   path);
     node->cluster.id = header.cluster_id;
     log.size = (uint64_t)lseek(log.fd, 0, SEEK_END);
@@ -8520,7 +8605,7 @@ static void log_dump(const char *path) {
         buf_free(&key);
     }
     if (scan.offset < scan.end)
-        exit_with(EXIT_FAILURE, "%s is damaged at byte %" PRIu64, path,
+        exit_with(EXIT_FAILURE, "%s is corrupt at byte %" PRIu64, path,
                   scan.offset);
 }
 
@@ -8586,7 +8671,7 @@ static void sidecar_ensure_running(struct sidecar *sidecar) {
     sidecar->lifeline_fd = lifeline[1];
     fcntl(sidecar->lifeline_fd, F_SETFD, FD_CLOEXEC);
 
-    server_log("info", "etcd is started: see %s/etcd.log",
+    server_log("info", "starting the etcd sidecar, which logs to %s/etcd.log",
                node->flags.data_path);
     sidecar_format_command(&command);
     *buf_extend(&command, 1) = '\0';
@@ -8640,7 +8725,9 @@ static void identity_load(void) {
     file_read_text("node", text, sizeof text);
     if (!identity_parse(text, state)) {
         if (text[0] != '\0' || access("view", F_OK) == 0)
-            exit_with(EXIT_FAILURE, "%s/node cannot be read: restore it", path);
+            exit_with(EXIT_FAILURE,
+                      "%s/node is missing or corrupt; restore it from a backup",
+                      path);
         node->self.directory_id = random_id();
     }
     node->has_joined_cluster = strcmp(state, IDENTITY_JOINED) == 0;
@@ -8655,7 +8742,9 @@ static void identity_load(void) {
     node->untracked_leases_until = now_ms() + LEASE_GRANT_MS;
     if (node_is_standalone())
         exit_with(EXIT_FAILURE,
-                  "%s is of a cluster: say -initialCluster or -etcd", path);
+                  "%s belongs to a cluster; start this node with "
+                  "-initialCluster or -etcd",
+                  path);
 }
 
 /* Create the data directory if needed, make it the working directory, and lock
@@ -8674,8 +8763,9 @@ static bool directory_enter(const char *path) {
 static void directory_open(const char *path) {
     if (!directory_enter(path))
         exit_with(EXIT_FAILURE,
-                  "cannot use directory %s, or another process does: %s", path,
-                  strerror(errno));
+                  "cannot open and lock the directory %s: %s; check its "
+                  "permissions and that no other node is using it",
+                  path, strerror(errno));
     node->disk.directory_fd = open(".", O_RDONLY | O_CLOEXEC);
     node->disk.reserve_fd = open("reserve", O_RDWR | O_CREAT | O_CLOEXEC, 0666);
     disk_check_space();
@@ -8764,7 +8854,7 @@ static void workers_start(struct workers *workers) {
     pthread_t thread;
 
     if (pipe(workers->job_pipe) != 0 || pipe(workers->result_pipe) != 0)
-        exit_with(EXIT_FAILURE, "cannot make a pipe: %s", strerror(errno));
+        exit_with(EXIT_FAILURE, "cannot create a pipe: %s", strerror(errno));
 
     /* The workers' ends of the pipes block, and the event loop's ends do
      * not. */
@@ -9279,7 +9369,7 @@ static void node_announce_ready(void) {
         return;
     node->has_been_ready = true;
     if (node->flags.peer_port == 0)
-        server_log("info", "free port taken: peerPort=%u",
+        server_log("info", "picked a free port: peerPort=%u",
                    node->self.peer_port);
     print_line("ready ", "http://%s:%u", node->self.host, node->self.port);
 }

@@ -163,7 +163,7 @@ static bool server_exited_as_non_member(const struct host *host) {
 
     if (host->exit_code == EXIT_CODE_REMOVED && host->may_be_removed)
         return true;
-    return strstr(host->last_log_line, "has a copy of this directory") != NULL;
+    return strstr(host->last_log_line, "with a copy of this directory") != NULL;
 }
 
 static bool server_exited_on_write_error(const struct host *host) {
@@ -174,6 +174,6 @@ static bool server_exited_on_write_error(const struct host *host) {
  * file and return true. */
 static bool server_exited_on_corruption(const struct host *host,
                                         char name[DISK_NAME_SIZE]) {
-    return sscanf(host->last_log_line, "estoraje: data/%15s is damaged",
+    return sscanf(host->last_log_line, "estoraje: data/%15s is corrupt",
                   name) == 1;
 }
