@@ -148,6 +148,10 @@
 #define NO_SLOT      NODES_MAX /* The slot of a node that is not in the view. */
 #define COUNTER_BITS 32        /* The width of the counter in a version. */
 
+/* Print a version as epoch.counter. */
+#define VERSION_FORMAT        "%" PRIu64 ".%" PRIu32
+#define VERSION_ARGS(version) (version) >> COUNTER_BITS, (uint32_t)(version)
+
 /* A range of bytes that is owned by something else. */
 struct slice {
     const uint8_t *data;
@@ -579,8 +583,9 @@ struct peer {
     uint64_t data_link_seen_at;
 
     uint64_t last_heard_at;
-    uint64_t excused_at; /* See loop_excuse_peers(). */
-    bool has_exited;     /* Its port rejects connections. */
+    uint64_t excused_at;  /* See loop_excuse_peers(). */
+    bool has_exited;      /* Its port rejects connections. */
+    bool was_unreachable; /* As of our latest log line about it. */
 
     uint64_t lease_held_until;    /* The lease that it has granted to us. */
     uint64_t lease_granted_until; /* The lease that we have granted to it. */
@@ -759,6 +764,7 @@ struct stats {
     uint64_t responses[STATUS_LIMIT]; /* By HTTP status. */
     uint64_t longest_iteration_ms, longest_iteration_at;
     uint64_t hello_rejected_at;
+    unsigned unlogged_resyncs;
 };
 
 struct node {
@@ -2114,6 +2120,11 @@ static void log_start_truncate(struct log *log, uint64_t version) {
                       .new_size = end.offset};
     if (!log_submit_job(log, job))
         return;
+    server_log("info",
+               "truncating records that the leader does not have: partition=%u "
+               "from=" VERSION_FORMAT " to=" VERSION_FORMAT " bytes=%" PRIu64,
+               log->partition_id, VERSION_ARGS(log->last_version),
+               VERSION_ARGS(end.version), log->size - end.offset);
     log->generation = ++node->last_log_generation;
     log->has_job = true;
     log->is_indexed = false;
@@ -3637,6 +3648,26 @@ static void peer_handle_closed_port(unsigned slot) {
     peer->endpoint.address_len = 0;
 }
 
+/* Log it if a peer has become unreachable or reachable since the last call. */
+static void peer_log_reachability(unsigned slot) {
+    struct peer *peer = &node->peers[slot];
+    bool is_unreachable = peer_is_unreachable(slot);
+
+    if (is_unreachable == peer->was_unreachable)
+        return;
+    peer->was_unreachable = is_unreachable;
+    if (!is_unreachable)
+        server_log("info", "node %s is reachable again", member_name(slot));
+    else if (peer->has_exited)
+        server_log("warning", "node %s is unreachable: its port is closed",
+                   member_name(slot));
+    else
+        server_log("warning",
+                   "node %s is unreachable: no heartbeat reply for %" PRIu64
+                   " ms",
+                   member_name(slot), node->now - peer->last_heard_at);
+}
+
 /* ---- Reports.
  *
  * Every heartbeat reply includes a short report on the sender. A leader uses it
@@ -3650,6 +3681,15 @@ static uint64_t uploads_count_chunks(const struct log *log);
 static void report_store(unsigned slot, const struct node_report *report) {
     struct node_report *stored = &node->peers[slot].report;
 
+    if (slot != NO_SLOT &&
+        strcmp(report->disk_problem, stored->disk_problem) != 0) {
+        if (report->disk_problem[0] != '\0')
+            server_log("warning", "the disk of node %s %s", member_name(slot),
+                       report->disk_problem);
+        else
+            server_log("info", "the disk of node %s is healthy again",
+                       member_name(slot));
+    }
     *stored = *report;
 }
 
@@ -4080,9 +4120,22 @@ static bool partition_has_joined_epoch(const struct partition *partition) {
            partition_is_active(partition);
 }
 
+static const char *partition_role_name(const struct partition *partition) {
+    if (partition_is_leader(partition))
+        return "leader";
+    if (partition_is_replica(partition))
+        return "follower";
+    return partition->state == PARTITION_UNASSIGNED ? "none" : "learner";
+}
+
 /* Every change of state goes through this function. */
 static void partition_set_state(struct partition *partition,
                                 enum partition_state state) {
+    static const char *const names[] = {[PARTITION_UNASSIGNED] = "unassigned",
+                                        [PARTITION_WAITING] = "waiting",
+                                        [PARTITION_RECOVERING] = "recovering",
+                                        [PARTITION_ACTIVE] = "active"};
+
     /* Rules 1 and 4: an epoch cannot skip a state. */
     if (state == PARTITION_RECOVERING)
         assert(partition->state == PARTITION_WAITING);
@@ -4091,6 +4144,13 @@ static void partition_set_state(struct partition *partition,
 
     partition->state = state;
     partition->state_since = node->now;
+    if (node->flags.debug)
+        server_log("debug",
+                   "partition %u is %s: epoch=%" PRIu64
+                   " role=%s last_version=" VERSION_FORMAT,
+                   partition->id, names[state], partition->replicas->epoch,
+                   partition_role_name(partition),
+                   VERSION_ARGS(partition->log.last_version));
 }
 
 /* Start a message about the current epoch of a partition. */
@@ -4199,10 +4259,13 @@ static void handle_append(struct partition *partition,
     /* Commits wait for a replica, so a replica must do all it can to append. */
     bool is_replica = partition_is_replica(partition);
     enum reserve_policy policy = is_replica ? USE_RESERVE : KEEP_RESERVE;
+    bool starts_resync = !is_replica && log->last_version == 0;
     bool is_valid = record_decode(message->body, &record) &&
                     record.version > log->last_version;
     if (!is_valid || log_append(log, &record, policy) != 0)
         follower_disconnect(&partition->follower, node->now + FETCH_BACKOFF_MS);
+    else if (starts_resync)
+        node->stats.unlogged_resyncs++;
 }
 
 /* Tell the leader how far our log extends, if that has changed. This runs once
@@ -4571,10 +4634,28 @@ static void partition_discard_log(struct partition *partition) {
     partition->is_log_verified = false;
 }
 
+/* Return the reason why a follower cannot keep any part of its log. */
+static const char *log_resync_reason(const struct log *log) {
+    if (log->io_error != 0 || log->is_corrupt)
+        return "its log is unreadable";
+    if (log_is_partial_copy(log))
+        return "an earlier resync was interrupted";
+    return "its log shares no usable history with the leader's";
+}
+
 /* Discard our log in order to receive all of the leader's. The copy inherits
  * the leader's horizon, since it will lack the same records. */
 static void follower_start_resync(struct partition *partition,
                                   uint64_t leader_horizon) {
+    const struct log *log = &partition->log;
+
+    if (log->last_version > 0)
+        server_log(
+            "info",
+            "partition %u needs a full resync because %s: "
+            "last_version=" VERSION_FORMAT " leader_horizon=" VERSION_FORMAT,
+            partition->id, log_resync_reason(log),
+            VERSION_ARGS(log->last_version), VERSION_ARGS(leader_horizon));
     partition_discard_log(partition);
     partition->log.compaction_horizon = leader_horizon;
     partition->follower.next_fetch_at = node->now + FETCH_BACKOFF_MS;
@@ -5520,6 +5601,130 @@ static bool plan_next_view(void) {
     return has_new_epoch || !view_has_same_members(next, view);
 }
 
+/* ---- Logging what a new view changes.
+ *
+ * A view does not record why it was proposed, so we infer the reasons from what
+ * this node knows. Changes are counted, because a single event usually affects
+ * hundreds of partitions. */
+
+enum view_change {
+    CHANGE_PROMOTED,
+    CHANGE_EVICTED_UNREACHABLE,
+    CHANGE_EVICTED_FAILED,
+    CHANGE_DROPPED,
+    CHANGE_LEADS_AFTER_FAILURE,
+    CHANGE_LEADS_AFTER_TRANSFER,
+    CHANGE_LEADS_AS_PREFERRED,
+    CHANGE_LEADS_WITH_BEST_LOG,
+    CHANGE_KINDS
+};
+
+static const struct {
+    const char *action, *reason;
+} view_change_table[] = {
+    [CHANGE_PROMOTED] = {"promoted in", "caught up"},
+    [CHANGE_EVICTED_UNREACHABLE] = {"evicted from", "unreachable"},
+    [CHANGE_EVICTED_FAILED] = {"evicted from", "failed or stalled"},
+    [CHANGE_DROPPED] = {"removed from", "assigned elsewhere"},
+    [CHANGE_LEADS_AFTER_FAILURE] = {"now leads", "failover"},
+    [CHANGE_LEADS_AFTER_TRANSFER] = {"now leads", "leadership transfer"},
+    [CHANGE_LEADS_AS_PREFERRED] = {"now leads", "preferred leader"},
+    [CHANGE_LEADS_WITH_BEST_LOG] = {"now leads", "most up-to-date log"},
+};
+
+static enum view_change removal_reason(unsigned partition_id, unsigned slot) {
+    if (peer_is_unreachable(slot))
+        return CHANGE_EVICTED_UNREACHABLE;
+    return ring_assigns(partition_id, slot) ? CHANGE_EVICTED_FAILED
+                                            : CHANGE_DROPPED;
+}
+
+static enum view_change leader_change_reason(unsigned partition_id,
+                                             unsigned old_leader) {
+    const struct replica_set *set = &node->view->replica_sets[partition_id];
+    bool was_evicted = !replica_set_contains(set, old_leader) &&
+                       ring_assigns(partition_id, old_leader);
+
+    if (was_evicted || peer_is_unreachable(old_leader))
+        return CHANGE_LEADS_AFTER_FAILURE;
+    if (ring_rank(partition_id, set->slots[0]) <
+        ring_rank(partition_id, old_leader))
+        return CHANGE_LEADS_AS_PREFERRED;
+    if (node->peers[old_leader].report.declines_leadership)
+        return CHANGE_LEADS_AFTER_TRANSFER;
+    return CHANGE_LEADS_WITH_BEST_LOG;
+}
+
+/* Describe how the partitions of one node differ from those in the old view. */
+static void view_describe_replicas(struct buf *out, const struct view *old,
+                                   unsigned slot) {
+    const struct member *member = &node->view->members[slot];
+    const char *name =
+        member_exists(member) ? member->name : old->members[slot].name;
+    unsigned counts[CHANGE_KINDS] = {0};
+
+    for (unsigned i = 0; i < node->partition_count; i++) {
+        const struct replica_set *before = &old->replica_sets[i];
+        const struct replica_set *after = &node->view->replica_sets[i];
+        bool was_replica = replica_set_contains(before, slot);
+        bool is_replica = replica_set_contains(after, slot);
+
+        if (is_replica && !was_replica)
+            counts[CHANGE_PROMOTED]++;
+        if (was_replica && !is_replica)
+            counts[removal_reason(i, slot)]++;
+        if (after->slots[0] == slot && before->slots[0] != slot)
+            counts[leader_change_reason(i, before->slots[0])]++;
+    }
+    for (unsigned kind = 0; kind < CHANGE_KINDS; kind++)
+        if (counts[kind] > 0)
+            buf_printf(out, "; %s %s %u partition%s (%s)", name,
+                       view_change_table[kind].action, counts[kind],
+                       counts[kind] == 1 ? "" : "s",
+                       view_change_table[kind].reason);
+}
+
+/* Describe how the member in one slot has changed. */
+static void view_describe_member(struct buf *out, const struct member *before,
+                                 const struct member *after) {
+    static const char *const status_changes[] = {
+        [MEMBER_JOINING] = "is joining",
+        [MEMBER_READY] = "is ready",
+        [MEMBER_LEAVING] = "is being decommissioned",
+        [MEMBER_FORCED] = "is being force-removed"};
+    bool is_same_directory = before->directory_id == after->directory_id;
+
+    if (member_exists(before) && !is_same_directory)
+        buf_printf(out, "; %s has left", before->name);
+    if (!member_exists(after))
+        return;
+    if (is_same_directory && before->incarnation != after->incarnation)
+        buf_printf(out, "; %s restarted", after->name);
+    if (!is_same_directory || before->status != after->status)
+        buf_printf(out, "; %s %s", after->name, status_changes[after->status]);
+}
+
+/* Log one line that compares the current view with `old`, which may be NULL. */
+static void view_log_changes(const struct view *old) {
+    static const struct member nobody;
+    struct buf text = {0};
+
+    for (unsigned slot = 0; slot < NODES_MAX; slot++) {
+        const struct member *before =
+            old != NULL ? &old->members[slot] : &nobody;
+        const struct member *after = &node->view->members[slot];
+
+        view_describe_member(&text, before, after);
+        if (old != NULL && (member_exists(before) || member_exists(after)))
+            view_describe_replicas(&text, old, slot);
+    }
+    if (text.len == 0)
+        buf_printf(&text, "; new epochs with the same replicas");
+    server_log("info", "adopted view %" PRIu64 ": %s", node->view->number,
+               (const char *)text.data + strlen("; "));
+    buf_free(&text);
+}
+
 /* ---- Adopting a view. */
 
 /* Create the partitions, unless there already are `count` of them. The count
@@ -5608,7 +5813,13 @@ static void peer_reset(unsigned slot, const struct view *old) {
         node->untracked_leases_until =
             max(node->untracked_leases_until, peer->lease_granted_until);
 
+    /* Keep this across a restart, so that the node's return gets logged. */
+    bool was_unreachable =
+        peer->was_unreachable && old != NULL &&
+        old->members[slot].directory_id == member->directory_id;
+
     *peer = (struct peer){.endpoint.port = member->peer_port,
+                          .was_unreachable = was_unreachable,
                           .last_heard_at = node->now,
                           .data_link_seen_at = node->now};
     memcpy(peer->endpoint.host, member->host, sizeof member->host);
@@ -5713,6 +5924,7 @@ static void view_adopt(struct view *view, uint64_t etcd_revision) {
         node->member_since = node->now;
 
     view_apply_members(old);
+    view_log_changes(old);
     for (unsigned i = 0; i < node->partition_count; i++)
         partition_apply_view(&node->partitions[i]);
     if (node->my_slot == NO_SLOT)
@@ -8263,7 +8475,8 @@ static const struct flag {
      "start despite corrupt records, and log what is dropped"},
     {"dump", FLAG_TEXT, FIELD(dump), 0, NULL,
      "print the records in this log file and exit"},
-    {"debug", FLAG_SWITCH, FIELD(debug), 0, "false", "log every request"},
+    {"debug", FLAG_SWITCH, FIELD(debug), 0, "false",
+     "also log every request and partition state change"},
     {"help", FLAG_SWITCH, FIELD(help), 0, "false", "print this text and exit"},
     {"version", FLAG_SWITCH, FIELD(version), 0, "false",
      "print the version and exit"},
@@ -9325,6 +9538,14 @@ static void loop_housekeeping(struct loop *loop) {
         if (node->now > node->peers[slot].last_heard_at + RESOLVE_AGAIN_MS)
             node->peers[slot].endpoint.address_len = 0;
     logs_housekeeping(loop);
+
+    /* A new node copies hundreds of logs, so these get one line between
+     * them. */
+    if (node->stats.unlogged_resyncs > 0)
+        server_log("info",
+                   "started a full resync from the leader: partitions=%u",
+                   node->stats.unlogged_resyncs);
+    node->stats.unlogged_resyncs = 0;
 }
 
 static void peers_tick(void) {
@@ -9332,6 +9553,7 @@ static void peers_tick(void) {
         if (!slot_is_peer(slot))
             continue;
         peer_maintain_links(slot);
+        peer_log_reachability(slot);
 
         /* While another replica is down, our slow disk is better than none. */
         if (peer_is_unreachable(slot) && view_has_replicas_on(node->view, slot))
