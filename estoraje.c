@@ -3653,6 +3653,9 @@ static void peer_log_reachability(unsigned slot) {
     struct peer *peer = &node->peers[slot];
     bool is_unreachable = peer_is_unreachable(slot);
 
+    /* Until we have joined, this peer may be our own previous incarnation. */
+    if (node->my_slot == NO_SLOT)
+        return;
     if (is_unreachable == peer->was_unreachable)
         return;
     peer->was_unreachable = is_unreachable;
@@ -5615,7 +5618,6 @@ enum view_change {
     CHANGE_LEADS_AFTER_FAILURE,
     CHANGE_LEADS_AFTER_TRANSFER,
     CHANGE_LEADS_AS_PREFERRED,
-    CHANGE_LEADS_WITH_BEST_LOG,
     CHANGE_KINDS
 };
 
@@ -5629,7 +5631,6 @@ static const struct {
     [CHANGE_LEADS_AFTER_FAILURE] = {"now leads", "failover"},
     [CHANGE_LEADS_AFTER_TRANSFER] = {"now leads", "leadership transfer"},
     [CHANGE_LEADS_AS_PREFERRED] = {"now leads", "preferred leader"},
-    [CHANGE_LEADS_WITH_BEST_LOG] = {"now leads", "most up-to-date log"},
 };
 
 static enum view_change removal_reason(unsigned partition_id, unsigned slot) {
@@ -5650,9 +5651,9 @@ static enum view_change leader_change_reason(unsigned partition_id,
     if (ring_rank(partition_id, set->slots[0]) <
         ring_rank(partition_id, old_leader))
         return CHANGE_LEADS_AS_PREFERRED;
-    if (node->peers[old_leader].report.declines_leadership)
-        return CHANGE_LEADS_AFTER_TRANSFER;
-    return CHANGE_LEADS_WITH_BEST_LOG;
+
+    /* The old leader is stopping, or its log was behind (rule 1). */
+    return CHANGE_LEADS_AFTER_TRANSFER;
 }
 
 /* Describe how the partitions of one node differ from those in the old view. */
