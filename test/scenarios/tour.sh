@@ -1,93 +1,142 @@
 #!/bin/sh
-# A guided demonstration of a real cluster (make tour). Each step shows commands
-# with their output, what the nodes logged, and where to look in the source.
+# A guided demonstration of a real cluster (make tour). Each step explains what
+# happens, shows commands and log messages, and points into the source.
 #
 # PAUSE sets the number of seconds that the reader gets for each step.
 . test/lib/scenario.sh
 . test/lib/workload.sh
 
-PAUSE=${PAUSE-18}
+PAUSE=${PAUSE-22}
 
-# step TITLE
-step() {
-    sleep "$PAUSE"
-    printf '\n== %s\n\n' "$1"
+# explain TEXT...
+explain() {
+    echo
+    echo "$*" | fold -s -w 79 | sed 's/ $//'
 }
 
-# source_hint TEXT
-source_hint() {
-    printf '\nIn the source: %s\n' "$*" | fold -s -w 80
+# next_step TITLE
+# Empty the logs, so that show_log prints only the events of the new step.
+next_step() {
+    sleep "$PAUSE"
+    truncate -s 0 "$dir"/n[0-9].log
+    printf '\n\n== %s\n' "$1"
 }
 
 # run COMMAND...
-# Print the command and its output.
+# Print the command and its output. awk adds the final newline if it is missing.
 run() {
-    echo "\$ $*"
-    "$@" | tr -d '\r' | awk '{ print }'
+    printf '\n$ %s\n' "$*"
+    "$@" | tr -d '\r' | awk 'NF > 0'
+}
+
+# show_log NODE PATTERN
+# Print the matching lines of the node's log, without dates and with each change
+# of a view on a line of its own.
+show_log() {
+    printf '\nFrom the log of n%s:\n' "$1"
+    grep -E "$2" "$dir/n$1.log" |
+        sed 's/^[0-9-]*T\([0-9:.]*\)Z/  \1/; s/; /;\n                    /g'
 }
 
 # show_nodes OBSERVER
 # Summarize the observer's /_cluster_status in one line per node.
 show_nodes() {
-    echo
+    printf '\n  Node  Status  Stores  Leads\n'
     curl "$(url "$1")/_cluster_status" | tr '{' '\n' | awk -F '[":,]+' '
         /^"name":/ && /"leads":/ {
             for (i = 2; i < NF; i += 2)
                 field[$i] = $(i + 1)
-            printf "    %s is %s, stores %d partitions and leads %d.\n",
-                field["name"], field["status"], field["partitions"],
-                field["leads"]
+            printf "  %-5s %-7s %6d %6d\n", field["name"], field["status"],
+                field["partitions"], field["leads"]
         }' | sort
 }
 
-echo "== Three nodes start and form a cluster"
+echo "== 1. Three nodes form a cluster"
+explain "Each node starts an etcd sidecar. etcd stores the view, which lists" \
+    "the nodes and the replicas of each of the 256 partitions. The first node" \
+    "creates the view, and the others add themselves to it."
 start_cluster
+show_log 1 'adopted view'
 show_nodes 1
-echo
-echo "To follow the tour in a browser, open http://$(url 1)/_ring"
+explain "To follow the tour in a browser, open http://$(url 1)/_ring"
+explain "In the source: plan_first_view(), plan_join()"
 
-step "Any node serves any key"
+next_step "2. Any node serves any key"
+explain "We store a value through n1 and read it through n2."
 run curl -i -X PUT -d hello "$(url 1)/greeting"
 run curl "$(url 2)/greeting"
+explain "In the source: write_execute(), read_evaluate()"
 
-step "The key's partition has three replicas; the first is the leader"
-run curl "$(url 1)/_nodes/greeting"
+next_step "3. Each key has three replicas"
 leader=$(curl "$(url 1)/_nodes/greeting" | sed 's/:.*//; s/.*\.//')
 follower=$((leader % 3 + 1))
 other_follower=$((follower % 3 + 1))
+explain "The key's hash determines its partition. The first replica of that" \
+    "partition, n$leader, is the leader, which orders the writes."
+run curl "$(url 1)/_nodes/greeting"
+explain "In the source: ring_partition(), plan_replica_set()"
 
-step "Each replica has the same record in the partition's log"
+next_step "4. The replicas have identical logs"
 log_name=$(cd "$dir/n1" && grep -l greeting [0-9]*.log)
+explain "The write was acknowledged only after all replicas had appended it" \
+    "to the partition's log, $log_name. The record's version is the ETag from" \
+    "step 2."
 for node in 1 2 3; do
     run "$ESTORAJE" -dump "$dir/n$node/$log_name"
 done
+explain "In the source: leader_append(), handle_append()," \
+    "leader_advance_commit()"
 
-step "The leader, n$leader, is killed while a client uses the other nodes"
+next_step "5. The leader is killed"
+explain "We kill n$leader while a client is using the other two nodes. They" \
+    "evict n$leader from every replica set and take over its partitions. A" \
+    "write that is in flight may return 504, which means \"outcome unknown\"."
 start_workload $follower $other_follower
-echo "\$ kill -9 $(pid_of "n$leader")"
-kill_node "$leader"
+run kill -9 "$(pid_of "n$leader")"
+wait_for_exit "n$leader"
 wait_until_evicted "$leader" $follower
 wait_for_workload_progress
 stop_workload 1
-echo "The client sent $workload_summary."
+show_log $follower 'unreachable|adopted view'
+explain "The client's results: $workload_summary."
 run curl "$(url $follower)/_nodes/greeting"
 show_nodes $follower
+explain "In the source: peer_is_unreachable(), plan_evictions()"
 
-step "n$leader restarts and catches up"
+next_step "6. The node returns and catches up"
+explain "n$leader restarts as a learner. It discards any records that the new" \
+    "leaders do not have and fetches the ones that it missed. Then it is" \
+    "promoted to a replica and leads its partitions again."
 start_cluster_node "$leader"
 wait_until_ready "$leader"
 wait_until_rebalanced "$leader"
+wait_until_rebalanced $follower
+show_log $follower 'reachable|adopted view'
+show_log "$leader" 'truncating|resync|^ready'
 run curl "$(url $follower)/_nodes/greeting"
 show_nodes $follower
+explain "In the source: follower_send_fetch(), handle_fetch()," \
+    "plan_promotions()"
 
-step "A fourth node joins and takes over some partitions"
+next_step "7. A fourth node joins"
+explain "n4 has no data, so it needs a full resync of each non-empty" \
+    "partition that is assigned to it. An old replica is removed only after" \
+    "n4 has caught up. Resyncs are logged in batches, up to a second late."
 start_cluster_node 4 -add
 wait_until_ready 4
 wait_until_rebalanced 4
+wait_for 10 "n4 to log its resyncs" grep resync "$dir/n4.log"
+show_log 4 'n4 is|promoted|resync'
 show_nodes 4
+explain "In the source: ring_assign(), follower_start_resync()," \
+    "plan_surplus_removal()"
 
-step "The nodes shut down"
+next_step "8. The nodes shut down"
+explain "On SIGTERM, a node transfers its leadership and finishes its" \
+    "requests before it exits."
 for node in 4 3 2 1; do
     stop_process n$node
 done
-echo "The tour's data is deleted. Run \`make start\` for a cluster of your own."
+explain "In the source: shutdown_step()"
+explain "That is the end of the tour. Its nodes and their data are gone."
+echo "Run \`make start\` to get a cluster of your own."
