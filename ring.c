@@ -170,7 +170,7 @@ static void placement_rank_partitions(struct placement *placement,
                                       unsigned member) {
     const char *name = placement->members[member].name;
     unsigned count = placement->partition_count;
-    uint64_t scores[RING_PARTITIONS_MAX];
+    uint64_t scores[RING_PARTITIONS_MAX] = {0};
 
     for (unsigned partition = 0; partition < count; partition++) {
         const uint64_t seed[2] = {partition, 0};
