@@ -12,6 +12,7 @@ enum step_result {
     STEP_COMPLETED,
     STEP_BLOCKED, /* It waits in poll(). */
     STEP_EXITED,
+    STEP_ASSERTION_FAILED,
     STEP_KILLED,
     STEP_LOST_POWER
 };
@@ -42,6 +43,8 @@ struct sim_process {
 
     /* If this is set, it replaces the disk's contents when the process ends. */
     const struct sim_disk *replacement_disk;
+
+    bool was_non_replica[RING_PARTITIONS_MAX]; /* After the previous step. */
 };
 
 struct host {
@@ -61,9 +64,7 @@ struct host {
     size_t freed_bytes; /* The space that is available while it is full. */
     char corrupt_file[DISK_NAME_SIZE]; /* An empty string if there is none. */
 
-    /* What earlier steps observed. */
-    char traced_state[200];
-    bool was_non_replica[RING_PARTITIONS_MAX];
+    char traced_state[200]; /* See host_trace_state(). */
 
     /* These are large and come last, so that a new run need not clear them. */
     struct sim_disk disk, backup;
@@ -72,6 +73,10 @@ struct host {
 static struct host hosts[HOST_COUNT];
 static struct host
     *current_host; /* NULL unless the server's code is running. */
+
+/* While this is set, the server's code runs on behalf of an invariant check. It
+ * may read the clock, but that must not alter the run. */
+static bool is_inspecting;
 
 static jmp_buf step_start;
 static enum step_result step_result;
@@ -102,7 +107,7 @@ static bool host_has_corrupt_file(const struct host *host) {
     return host->corrupt_file[0] != '\0';
 }
 
-/* Leave the server's code and return to host_run_server(). */
+/* Leave the server's code and return to host_call(). */
 static _Noreturn void step_abort(enum step_result result) {
     step_result = result;
     longjmp(step_start, 1);

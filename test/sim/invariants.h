@@ -1,57 +1,174 @@
 /*
  * invariants.h - Checks that look inside the nodes.
+ *
+ * A history shows a bug only if a client happens to send the right request at
+ * the right moment. These checks compare the nodes' states after every step, so
+ * they find a violation sooner and name the rule that was broken. The rule
+ * numbers refer to the chapter "Replication" in estoraje.c.
  */
 
 /* ---- Safety. */
 
 static bool invariants_are_enabled;
 
+struct epoch_leader {
+    uint64_t epoch, incarnation;
+};
+
+/* What has happened to a partition so far, on any node. */
+struct partition_facts {
+    struct epoch_leader leaders[ETCD_MAX_REVISIONS]; /* One for each epoch. */
+    unsigned leader_count;
+
+    /* The highest epoch that has been active, and when it became so. */
+    uint64_t active_epoch, activated_at;
+
+    /* The highest committed version, and the epoch that committed it. */
+    uint64_t commit_version, commit_epoch;
+};
+
+static struct partition_facts partition_facts[RING_PARTITIONS_MAX];
+
+static void invariants_init(void) {
+    memset(partition_facts, 0, sizeof partition_facts);
+}
+
+/* Record the epoch and the commit version of an active partition. */
+static void facts_update(struct partition_facts *facts,
+                         const struct partition *partition) {
+    uint64_t epoch = partition->replicas->epoch;
+
+    if (epoch > facts->active_epoch) {
+        facts->active_epoch = epoch;
+        facts->activated_at = sim_time();
+    }
+    if (partition->log.commit_version > facts->commit_version) {
+        facts->commit_version = partition->log.commit_version;
+        facts->commit_epoch = epoch;
+    }
+}
+
+/* Rule 8. Only one process ever leads an epoch. */
+static void check_single_leader(struct partition_facts *facts,
+                                const struct partition *partition) {
+    struct epoch_leader leader = {partition->replicas->epoch,
+                                  node->self.incarnation};
+
+    for (unsigned i = facts->leader_count; i > 0; i--) {
+        const struct epoch_leader *known = &facts->leaders[i - 1];
+
+        if (known->epoch != leader.epoch)
+            continue;
+        if (known->incarnation != leader.incarnation)
+            run_fail("invariant violated: %s leads epoch %" PRIu64
+                     " of partition %u, which another process has led",
+                     current_host->name, leader.epoch, partition->id);
+        return;
+    }
+    sim_require(facts->leader_count < ETCD_MAX_REVISIONS, "too many epochs");
+    facts->leaders[facts->leader_count++] = leader;
+}
+
+/* Rules 1 and 2. An active replica has every record that was committed in its
+ * own epoch or in an earlier one. */
+static void check_has_committed_records(const struct partition_facts *facts,
+                                        const struct partition *partition) {
+    uint64_t last_version = partition->log.last_version;
+
+    if (sim.may_lose_writes || partition->replicas->epoch < facts->commit_epoch)
+        return;
+    if (last_version < facts->commit_version)
+        run_fail("invariant violated: %s is an active replica of partition %u, "
+                 "but its log ends at " VERSION_FORMAT " and " VERSION_FORMAT
+                 " is committed",
+                 current_host->name, partition->id, VERSION_ARGS(last_version),
+                 VERSION_ARGS(facts->commit_version));
+}
+
+/* Rules 3 and 4. No node can serve reads once a later epoch is active. */
+static void check_no_stale_reads(const struct partition_facts *facts,
+                                 const struct partition *partition) {
+    uint64_t epoch = partition->replicas->epoch;
+
+    /* Steps take time, so an earlier step may have ended in our future. */
+    if (epoch >= facts->active_epoch || sim_time() < facts->activated_at)
+        return;
+    if (partition_can_serve_reads(partition))
+        run_fail("invariant violated: %s can serve reads of partition %u in "
+                 "epoch %" PRIu64 ", although epoch %" PRIu64 " is active",
+                 current_host->name, partition->id, epoch, facts->active_epoch);
+}
+
+/* Rule 5. A learner that has just been promoted has every committed record. */
+static void check_promoted_learner(const struct partition *partition) {
+    if (sim.may_lose_writes || !partition->log.is_indexed)
+        return;
+    for (unsigned i = 0; i < HOST_COUNT; i++) {
+        const struct node *other = hosts[i].process.node;
+
+        if (other == NULL || other->view == NULL)
+            continue;
+        const struct partition *theirs = &other->partitions[partition->id];
+        if (theirs->replicas->epoch <= partition->replicas->epoch &&
+            theirs->log.commit_version > partition->log.last_version)
+            run_fail("invariant violated: %s was promoted in partition %u "
+                     "without all committed records",
+                     current_host->name, partition->id);
+    }
+}
+
+static void check_partition(const struct partition *partition) {
+    struct partition_facts *facts = &partition_facts[partition->id];
+    bool *was_non_replica =
+        &current_host->process.was_non_replica[partition->id];
+    bool is_replica = partition_is_replica(partition);
+
+    partition_check_invariants(partition);
+    if (is_replica && *was_non_replica)
+        check_promoted_learner(partition);
+    *was_non_replica = !is_replica && node->my_slot != NO_SLOT;
+
+    if (partition_is_leader(partition) && partition_has_joined_epoch(partition))
+        check_single_leader(facts, partition);
+    if (partition_is_active(partition)) {
+        facts_update(facts, partition);
+        check_has_committed_records(facts, partition);
+        check_no_stale_reads(facts, partition);
+    }
+}
+
+/* Check the node that has just finished a step. */
+static void check_invariants(struct host *host) {
+    node = host->process.node;
+    if (!invariants_are_enabled || node->view == NULL)
+        return;
+    for (unsigned i = 0; i < node->partition_count; i++)
+        check_partition(&node->partitions[i]);
+}
+
 /* Called just before a compacted copy replaces a log. The copy must remember
  * when each large value was replaced, since clients may still be reading it. */
 static void check_compacted_log(const struct host *host) {
-    const struct log *log = &node->compaction.partition->log,
-                     *copy = &node->compaction.copy;
+    const struct log *log = &node->compaction.partition->log;
+    const struct log *copy = &node->compaction.copy;
 
     if (!invariants_are_enabled)
         return;
-    for (size_t i = 0; i < log->upload_count; i++)
-        for (size_t k = 0; k < copy->upload_count; k++)
-            if (log->uploads[i].id == copy->uploads[k].id &&
-                log->uploads[i].last_used_version >
-                    copy->uploads[k].last_used_version &&
-                log->uploads[i].chunk_count == log->uploads[i].chunk_end)
-                run_fail("compaction on %s forgot when a large value was "
-                         "replaced",
-                         host->name);
-}
+    for (size_t i = 0; i < log->upload_count; i++) {
+        const struct upload *before = &log->uploads[i];
 
-/* A node that has just become a replica must have every committed record. */
-static void check_invariants(struct host *host) {
-    const struct node *n = host->process.node;
+        /* A value that has already lost a chunk can no longer be read. */
+        if (before->chunk_count != before->chunk_end)
+            continue;
+        for (size_t k = 0; k < copy->upload_count; k++) {
+            const struct upload *after = &copy->uploads[k];
 
-    if (!invariants_are_enabled)
-        return;
-    if (n == NULL || n->view == NULL || n->my_slot == NO_SLOT ||
-        sim.may_lose_writes) {
-        memset(host->was_non_replica, 0, sizeof host->was_non_replica);
-        return;
-    }
-    for (unsigned p = 0; p < n->partition_count; p++) {
-        const struct partition *part = &n->partitions[p];
-        bool is_replica = replica_set_contains(part->replicas, n->my_slot);
-        bool is_promoted = is_replica && host->was_non_replica[p];
-
-        for (unsigned i = 0; is_promoted && i < HOST_COUNT; i++) {
-            const struct node *other = hosts[i].process.node;
-
-            if (other != NULL && other->view != NULL && part->log.is_indexed &&
-                other->partitions[p].replicas->epoch <= part->replicas->epoch &&
-                other->partitions[p].log.commit_version >
-                    part->log.last_version)
-                run_fail("%s became a replica without all committed records",
+            if (after->id == before->id &&
+                after->last_used_version < before->last_used_version)
+                run_fail("invariant violated: compaction on %s forgot when a "
+                         "large value was replaced",
                          host->name);
         }
-        host->was_non_replica[p] = !is_replica;
     }
 }
 
@@ -62,12 +179,12 @@ static const char *partition_divergence(const struct node *n, unsigned id) {
     const struct replica_set *replicas = &n->view->replica_sets[id];
     const struct partition *partition = &n->partitions[id];
     const struct log *log = &partition->log;
+    unsigned assigned_count = n->ring.replica_count;
 
     /* The ring is empty if every node was asked to leave. */
-    if (n->ring.replica_count > 0 &&
-        (replicas->count != n->ring.replica_count ||
-         memcmp(replicas->slots, n->ring.slots + id * n->ring.replica_count,
-                n->ring.replica_count) != 0))
+    if (assigned_count > 0 &&
+        !replica_set_equals(replicas, n->ring.slots + id * assigned_count,
+                            assigned_count))
         return "a partition is not on the nodes that the ring assigns to it";
     if (replica_set_contains(replicas, n->my_slot) &&
         partition->state != PARTITION_ACTIVE)
@@ -75,7 +192,7 @@ static const char *partition_divergence(const struct node *n, unsigned id) {
     if (sim.phase != PHASE_HEALING)
         return NULL;
 
-    if (replica_set_rank(replicas, n->my_slot) == 0 &&
+    if (replicas->slots[0] == n->my_slot &&
         log->commit_version < log->last_version)
         return "a write is not committed";
     for (size_t i = 0; i < log->upload_count; i++) {
@@ -104,7 +221,7 @@ static const char *host_divergence(const struct host *host) {
 
     for (unsigned slot = 0; slot < NODES_MAX; slot++) {
         bool is_peer =
-            slot != n->my_slot && n->view->members[slot].directory_id != 0;
+            slot != n->my_slot && member_exists(&n->view->members[slot]);
 
         if (is_peer && n->now > n->peers[slot].last_heard_at + 2 * HEARTBEAT_MS)
             return "a node is missing heartbeats";
@@ -156,7 +273,7 @@ static const char *cluster_divergence(void) {
     if (view == NULL)
         return "every node has exited";
     for (unsigned slot = 0; slot < NODES_MAX; slot++) {
-        if (view->members[slot].directory_id != 0)
+        if (member_exists(&view->members[slot]))
             member_count++;
     }
     if (member_count != running_count)

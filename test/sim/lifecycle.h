@@ -119,12 +119,13 @@ static void host_schedule_job(struct host *host) {
         sim.actor->wake_at = process->job_done_at;
 }
 
-/* Run the server until it finishes an iteration or calls step_abort(). */
-static enum step_result host_run_server(struct host *host) {
+/* Call a function that runs the server's code in a host's process. */
+static enum step_result host_call(struct host *host,
+                                  void (*function)(struct host *)) {
     current_host = host;
     step_result = STEP_COMPLETED;
     if (setjmp(step_start) == 0)
-        server_step(host);
+        function(host);
     current_host = NULL;
     return step_result;
 }
@@ -137,15 +138,18 @@ static void host_step(unsigned index) {
     if (sim.now < host->process.busy_until)
         return;
 
-    enum step_result result = host_run_server(host);
+    enum step_result result = host_call(host, server_step);
     if (result == STEP_COMPLETED)
         sim.actor->wake_at = sim_time() + random_between(5, 50);
     host_trace_state(host);
-    check_invariants(host);
     if (result != STEP_COMPLETED && result != STEP_BLOCKED) {
         host_end_process(host, result);
         return;
     }
+    is_inspecting = true;
+    host_call(host, check_invariants);
+    is_inspecting = false;
+
     host->process.busy_until = sim_time();
     host_schedule_job(host);
 }

@@ -12,7 +12,8 @@
  *   4. Every key is read from every node, and the nodes must agree.
  *   5. The history of all requests must be linearizable.
  *
- * Throughout the run, the invariants are checked after every step of a node.
+ * A run also fails as soon as one of the server's assertions fails, or one of
+ * the invariants that are checked after every step of a node.
  *
  * Environment variables:
  *
@@ -29,6 +30,8 @@
 
 /* server.h redefines system calls as macros, so the headers that declare those
  * calls must be included first. */
+#include <assert.h>
+#include <ctype.h>
 #include <errno.h>
 #include <fcntl.h>
 #include <inttypes.h>
@@ -116,6 +119,7 @@ static void run_init(uint64_t seed) {
 
     hosts_init(partition_count);
     workload_init();
+    invariants_init();
     faults_init();
 }
 

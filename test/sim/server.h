@@ -90,8 +90,9 @@ static void server_step(struct host *host) {
 /* ---- Inspecting a running server. */
 
 static bool server_has_queued_job(const struct host *host) {
-    return handle_from_fd(host->process.node->workers.job_pipe[0])->head !=
-           NULL;
+    int fd = host->process.node->workers.job_pipe[0];
+
+    return handle_from_fd(fd)->head != NULL;
 }
 
 /* Return the number of replicas that the ring assigns to each partition. */
@@ -120,38 +121,41 @@ struct log_file {
 static struct log_file server_log_file(const struct host *host,
                                        unsigned partition_id) {
     const struct log *log = &host->process.node->partitions[partition_id].log;
+    struct log_file file = {.name = log->name, .header_size = LOG_HEADER_SIZE};
 
-    return (struct log_file){.name = log->name,
-                             .inode =
-                                 log->fd >= 0 ? inode_from_fd(log->fd) : NULL,
-                             .header_size = LOG_HEADER_SIZE};
+    if (log->fd >= 0)
+        file.inode = inode_from_fd(log->fd);
+    return file;
 }
 
 /* Describe the node's state in the partition that holds `key`. Return false if
  * the node has no view yet. */
 static bool server_describe_partition(const struct host *host, const char *key,
                                       char *text, size_t size) {
-    static const char *const states[] = {"unassigned", "waiting", "recovering",
-                                         "active"};
+    static const char *const states[] = {[PARTITION_UNASSIGNED] = "unassigned",
+                                         [PARTITION_WAITING] = "waiting",
+                                         [PARTITION_RECOVERING] = "recovering",
+                                         [PARTITION_ACTIVE] = "active"};
     const struct node *n = host->process.node;
-    char replicas[40] = "";
+    char names[REPLICA_SET_MAX * sizeof host->name] = "";
     uint64_t hash[2];
 
     if (n->view == NULL)
         return false;
     ring_hash((const uint8_t *)key, strlen(key), n->cluster.hash_secret, hash);
-    const struct partition *part =
+    const struct partition *partition =
         &n->partitions[ring_partition(hash[0], n->partition_count)];
-    const struct log *log = &part->log;
-    for (unsigned i = 0; i < part->replicas->count; i++)
-        snprintf(replicas + strlen(replicas), 8, " %s",
-                 n->view->members[part->replicas->slots[i]].name);
+    const struct replica_set *replicas = partition->replicas;
+    for (unsigned rank = 0; rank < replicas->count; rank++) {
+        strcat(names, " ");
+        strcat(names, n->view->members[replicas->slots[rank]].name);
+    }
     snprintf(text, size,
-             "epoch %" PRIu64 ", replicas%s: %s, last %" PRIu64
-             ".%u, committed %" PRIu64 ".%u",
-             part->replicas->epoch, replicas, states[part->state],
-             log->last_version >> 32, (unsigned)log->last_version,
-             log->commit_version >> 32, (unsigned)log->commit_version);
+             "epoch %" PRIu64 ", replicas%s: %s, last " VERSION_FORMAT
+             ", committed " VERSION_FORMAT,
+             replicas->epoch, names, states[partition->state],
+             VERSION_ARGS(partition->log.last_version),
+             VERSION_ARGS(partition->log.commit_version));
     return true;
 }
 
@@ -159,9 +163,7 @@ static bool server_describe_partition(const struct host *host, const char *key,
 
 /* Return true if the node exited because it is no longer a member. */
 static bool server_exited_as_non_member(const struct host *host) {
-    enum { EXIT_CODE_REMOVED = 2 };
-
-    if (host->exit_code == EXIT_CODE_REMOVED && host->may_be_removed)
+    if (host->exit_code == EXIT_NO_RESTART && host->may_be_removed)
         return true;
     return strstr(host->last_log_line, "with a copy of this directory") != NULL;
 }

@@ -24,6 +24,19 @@ static _Noreturn void sys_exit(int code) {
     step_abort(STEP_EXITED);
 }
 
+/* In glibc, a failed assert() calls this function. Overriding it makes the run
+ * fail, with its seed. With other C libraries the whole program aborts. */
+#ifdef __GLIBC__
+_Noreturn void __assert_fail(const char *expression, const char *file,
+                             unsigned line, const char *function) {
+    (void)file;
+    sim_require(current_host != NULL, expression);
+    run_fail("assertion failed on %s in %s(), line %u: %s", current_host->name,
+             function, line, expression);
+    step_abort(STEP_ASSERTION_FAILED);
+}
+#endif
+
 static void *sys_realloc(void *memory, size_t size) {
     struct allocation *allocation =
         realloc(allocation_unlink(memory), sizeof *allocation + size);
@@ -41,14 +54,13 @@ static void sys_free(void *memory) {
 }
 
 static int sys_clock_gettime(clockid_t clock, struct timespec *result) {
-    uint64_t offset = 0;
+    uint64_t offset = clock == CLOCK_REALTIME ? 0 : current_host->clock_offset;
 
     /* Only log lines read the time of day, and logging must not alter a run. */
-    if (clock != CLOCK_REALTIME) {
+    if (clock != CLOCK_REALTIME && !is_inspecting) {
         interruption_point();
         if (one_in(30)) /* The process was preempted. */
             sim.step_duration += random_between(1, MS);
-        offset = current_host->clock_offset;
     }
     uint64_t now = sim_time() + offset;
     result->tv_sec = (time_t)(now / SECOND);
@@ -258,7 +270,12 @@ static ssize_t sys_write(int fd, const void *bytes, size_t size) {
         return sys_send(fd, bytes, size);
     snprintf(host->last_log_line, sizeof host->last_log_line, "%.*s",
              (int)size - 1, (const char *)bytes);
-    trace("%s logs: %s", host->name, host->last_log_line);
+
+    /* The trace has its own timestamps, so drop the server's. */
+    const char *line = host->last_log_line;
+    if (isdigit((unsigned char)line[0]))
+        line = text_after(line, " ");
+    trace("%s logs: %s", host->name, line);
     return (ssize_t)size;
 }
 
