@@ -45,6 +45,14 @@ shuffled_mutant_names() {
     done | sort -n | awk '{ print $2 }'
 }
 
+# Print the names of the functions in which the copy differs from the server.
+changed_functions() {
+    for line in $(diff estoraje.c $source | grep -o '^[0-9][0-9]*'); do
+        head -n "$line" estoraje.c | grep '^[a-z].*(' | tail -n 1 |
+            sed 's/(.*//; s/.*[ *]//'
+    done | uniq
+}
+
 # Try mutants until one of them breaks linearizability.
 start_puzzle() {
     echo "Looking for a bug that clients can observe. This can take a minute."
@@ -54,7 +62,7 @@ start_puzzle() {
         mutant_apply "$name" $source || exit 1
         simulate $SEARCH_RUNS
         [ -n "$(best_seed)" ] || continue
-        diff -p -U0 estoraje.c $source >$state/diff
+        changed_functions >$state/functions
         cp $source $state/tested.c
         echo "$name" >$state/name
         return
@@ -125,8 +133,7 @@ show_hint() {
         echo "There is no puzzle yet. Run \`make puzzle\` to start one."
         return
     fi
-    sed -n 's/^@@.*@@ [^(]*[ *]\([a-z_0-9]*\)(.*/Look at \1()./p' $state/diff |
-        uniq
+    sed 's/.*/Look at &()./' $state/functions
     if [ -e $state/hinted ]; then
         describe_bug
     else
