@@ -26,8 +26,9 @@
  *
  * THE CHAPTERS
  *
- * The file is ordered bottom-up, and each chapter opens with an explanation.
- * The chapters marked * are the core. Start with "Replication".
+ * The file is ordered bottom-up, apart from a few forward declarations. Each
+ * chapter opens with an explanation, and those marked * are the core. Start
+ * with "Replication".
  *
  *     Data structures               all the state of a node
  *     Utilities                     time, logging, buffers and errors
@@ -53,7 +54,7 @@
  *
  *   A request arrives         client_step(), then request_step()
  *   A write is committed      leader_append(), leader_advance_commit()
- *   A read is served          partition_can_serve_reads(), read_evaluate()
+ *   A read is served          partition_can_serve(), read_evaluate()
  *   A node fails              peer_is_unreachable(), plan_evictions()
  *   A node joins or returns   plan_join(), handle_fetch(), plan_promotions()
  *   A node is removed         admin_decommission(), plan_members()
@@ -128,9 +129,10 @@
 
 /* ----------------------------------------------------------- Data structures
  *
- * All the state of a node is reachable from one struct node. Only the event
- * loop's thread touches it, so there are no locks. You can skim this chapter
- * and come back to it as needed.
+ * All the state of a node is reachable from one struct node. The event loop's
+ * thread owns it, so it needs no locks. Worker threads use only their pipes and
+ * the directory's file descriptor, which never change. You can skim this
+ * chapter and come back to it as needed.
  *
  * These terms are used throughout:
  *
@@ -221,7 +223,7 @@ struct upload {
     uint64_t owner_hash; /* The key whose value this is, or 0 if none. */
     uint32_t chunk_count;
     uint32_t chunk_end;         /* All chunk numbers are lower than this. */
-    uint64_t last_used_version; /* The grace period starts here. */
+    uint64_t last_used_version; /* The last record that concerned it. */
 };
 
 /* A log file and what we keep in memory about it. */
@@ -266,9 +268,9 @@ enum partition_state {
 };
 
 enum progress_state {
-    PROGRESS_DISCONNECTED, /* We are waiting for the follower's FETCH. */
-    PROGRESS_HANDSHAKE,    /* Its FETCH has arrived, and we owe it TRUNCATE. */
-    PROGRESS_STREAMING     /* We are sending it records. */
+    PROGRESS_IDLE,      /* We are waiting for the follower's FETCH. */
+    PROGRESS_HANDSHAKE, /* Its FETCH has arrived, and we owe it TRUNCATE. */
+    PROGRESS_STREAMING  /* We are sending it records. */
 };
 
 /* What the leader knows about one follower or learner. */
@@ -293,9 +295,9 @@ struct leader {
 };
 
 enum follower_state {
-    FOLLOWER_DISCONNECTED, /* We need to send FETCH. */
-    FOLLOWER_HANDSHAKE,    /* We have sent FETCH and wait for TRUNCATE. */
-    FOLLOWER_STREAMING     /* We accept records. */
+    FOLLOWER_IDLE,      /* We need to send FETCH. */
+    FOLLOWER_HANDSHAKE, /* We have sent FETCH and wait for TRUNCATE. */
+    FOLLOWER_STREAMING  /* We accept records. */
 };
 
 /* A follower's or learner's state for one epoch. */
@@ -317,8 +319,9 @@ struct partition {
      * record, so the log may be copied to learners. */
     bool is_log_verified;
 
-    /* The two latest samples of the log's last version, which is sampled every
-     * UPLOAD_GRACE_MS. Records up to old_version are at least that old. */
+    /* We tell the age of a record by sampling the log's last version every
+     * UPLOAD_GRACE_MS. Records up to old_version, the earlier of the two
+     * samples, are past their grace period. */
     uint64_t recent_version, old_version;
 
     /* The remaining fields are reset for every epoch. */
@@ -488,7 +491,7 @@ enum client_state {
 struct listing {
     struct buf prefix;
     uint64_t limit;  /* The number of keys that the client asked for. */
-    uint64_t cursor; /* The hash to continue at; 0 at both ends of the range. */
+    uint64_t cursor; /* The next hash to list; 0 at the start and the end. */
     uint64_t lines_wanted;
     uint64_t started_at;
     struct buf page;
@@ -504,7 +507,7 @@ struct client {
 
     /* The headers of the current request. */
     uint64_t header_wait_since;
-    size_t scanned_bytes; /* Input that was searched for their end. */
+    size_t scanned_bytes; /* See http_find_headers_end(). */
     struct buf headers;
     struct http http;
     enum route route;
@@ -790,8 +793,8 @@ struct node {
      * NO_SLOT so that the report has a place before we have joined. */
     struct peer peers[NODES_MAX + 1];
 
-    /* Leases that `peers` does not record may be valid until then. They were
-     * granted by our previous incarnation or to a peer's previous one. */
+    /* A restart, ours or a peer's, erases our record of the leases that we have
+     * granted. All such leases will have expired by this time. */
     uint64_t untracked_leases_until;
 
     struct partition *partitions;
@@ -809,8 +812,8 @@ struct node {
     struct loop loop;
     struct stats stats;
 
-    /* These are reused to save allocations. A function that leaves a result in
-     * one of them takes it as an argument. */
+    /* These buffers are reused to save allocations. A function whose result
+     * points into a buffer always receives that buffer as an argument. */
     struct buf read_buffer;  /* For records read from a log. */
     struct buf write_buffer; /* For the record of a client's write. */
     uint8_t receive_buffer[READ_SIZE];
@@ -2103,10 +2106,11 @@ static void log_start_sync(struct log *log) {
 /* Start removing all records that are newer than `version`. If that is not
  * possible now, the log keeps them and the caller must try again.
  *
- * The worker first syncs the lower synced version in the header, and only then
- * shortens the file. In the opposite order, a power failure could leave a file
- * that lacks synced records, which recovery would take for corruption. The
- * index cannot undo records, so recovery rebuilds it afterwards. */
+ * We first lower the synced version in the header. The worker makes that change
+ * durable, and only then shortens the file. In the opposite order, a power
+ * failure could leave a file that lacks synced records, which recovery would
+ * take for corruption. The index cannot undo records, so recovery rebuilds it
+ * afterwards. */
 static void log_start_truncate(struct log *log, uint64_t version) {
     struct log_position end;
     bool is_found = log_seek(log, version, &end);
@@ -2440,7 +2444,7 @@ static void disk_check_space(void) {
             max(largest_log, node->partitions[i].log.index.live_bytes);
     disk->headroom_bytes = largest_log + margin;
 
-    /* A compaction's copy is using the headroom for its intended purpose. */
+    /* The headroom exists for compaction, so count a running copy as free. */
     disk->free_bytes =
         (geteuid() == 0 ? fs.f_bfree : fs.f_bavail) * fs.f_frsize;
     if (node->compaction.partition != NULL)
@@ -3253,7 +3257,7 @@ static enum parse_result message_receive(struct conn *link,
  * The same text is stored in etcd, sent between nodes and saved in the file
  * "view":
  *
- *   estoraje 2 CLUSTER_ID SECRET SECRET REPLICAS PARTITIONS NUMBER
+ *   estoraje 2 CLUSTER_ID HASH_KEY_1 HASH_KEY_2 REPLICAS PARTITIONS NUMBER
  *   node SLOT DIRECTORY_ID INCARNATION NAME HOST PORT PEER_PORT ZONE STATUS
  *   ...                      one such line for each member
  *   EPOCH SLOT SLOT SLOT
@@ -3610,7 +3614,7 @@ static void identity_save(const char *state) {
 #define LEASE_GRANT_MS        (LEASE_MS + LEASE_MS / 10)
 #define RECONNECT_MS          40
 #define DATA_LINK_FALLBACK_MS 1000
-#define REJECTION_QUIET_MS    75000 /* See link_log_rejection(). */
+#define REJECTION_QUIET_MS    75000 /* See link_warn_of_rejection(). */
 
 /* ---- Failure detection. */
 
@@ -3649,7 +3653,7 @@ static void peer_handle_closed_port(unsigned slot) {
 }
 
 /* Log it if a peer has become unreachable or reachable since the last call. */
-static void peer_log_reachability(unsigned slot) {
+static void peer_announce_reachability(unsigned slot) {
     struct peer *peer = &node->peers[slot];
     bool is_unreachable = peer_is_unreachable(slot);
 
@@ -3774,9 +3778,9 @@ static void peer_sync_view(struct conn *link, uint64_t peer_view_number) {
     buf_free(&text);
 }
 
-/* Send a heartbeat on every link, including data links and inbound links. A
- * firewall may allow connections in only one direction, and an idle link could
- * die without our noticing. */
+/* Send a heartbeat on every link. Data links get one so that we notice when an
+ * idle link dies. Inbound links get one because a firewall may keep us from
+ * opening our own. */
 static void heartbeats_send(void) {
     for (unsigned i = 0; i < node->loop.conn_count; i++) {
         struct conn *conn = node->loop.conns[i];
@@ -3892,7 +3896,7 @@ static void link_attach(struct conn *link) {
 
 /* A rejected node retries many times a second, so we log only the first
  * rejection after a quiet period. */
-static void link_log_rejection(void) {
+static void link_warn_of_rejection(void) {
     if (node->now >= node->stats.hello_rejected_at + REJECTION_QUIET_MS)
         server_log("warning",
                    "rejected a connection from a node that belongs to another "
@@ -3906,7 +3910,7 @@ static bool handle_hello(struct conn *link, const struct message *message) {
 
     if (message->type != MESSAGE_HELLO || message->link_kind >= LINK_KINDS ||
         message->hello.token != cluster_token()) {
-        link_log_rejection();
+        link_warn_of_rejection();
         return false;
     }
     /* A link that was meant for our previous incarnation must not be used, or
@@ -3948,7 +3952,7 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *   4. Once every replica has the record, it is committed. The leader sends
  *      COMMIT (leader_advance_commit()) and responds to the client.
  *   5. Any replica can now return the record to readers without contacting the
- *      others (partition_can_serve_reads()).
+ *      others (partition_can_serve()).
  *
  * HOW THIS DIFFERS FROM RAFT
  *
@@ -4005,18 +4009,28 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *   3. A replica serves reads only in an active epoch, and only while it holds
  *      a lease from every other replica. If a key's newest record is not
  *      committed yet, the read waits until it is.
- *   4. A node joins a new epoch only after its leases to nodes with an older
- *      view have expired, because those nodes may still be serving reads.
+ *   4. A node joins a new epoch only when every lease that it has granted is
+ *      harmless: the lease has expired, or its holder has exited or knows of
+ *      the new epoch. Any other holder may still be serving reads.
  *   5. Once a learner has caught up, commits wait for it too. Otherwise it
- *      could fall behind again just as a view makes it a replica.
+ *      could fall behind again just as a view makes it a replica. For the same
+ *      reason, it may not discard its log during that epoch.
  *   6. Only the first reachable replica evicts or reorders other replicas, so
  *      that they do not make competing changes. An eviction must leave a
  *      majority of the replication factor.
- *   7. Compaction records its horizon, and a follower whose log ends before the
- *      horizon gets a full resync. It could otherwise miss a tombstone.
+ *   7. Compaction removes old records, up to a version that we call its
+ *      horizon. A follower whose log ends before the horizon might miss a
+ *      tombstone, so it discards its log and copies all of the leader's. That
+ *      is a full resync.
  *   8. A restart begins a new epoch in all of the node's partitions, because
  *      the node may have lost records that it acknowledged. It has also
  *      forgotten its leases, so it waits as if it had just granted one.
+ *   9. One view promotes only a minority of the replication factor, which is
+ *      one learner for a factor of three. A leader accepts learners only if its
+ *      log is verified, meaning that it is known to have all committed records.
+ *      A replica's log becomes verified when an epoch becomes active, or when
+ *      it leads and has heard from all other replicas. A restart or an eviction
+ *      undoes that.
  *
  * EXAMPLE: THE LEADER IS ISOLATED
  *
@@ -4063,8 +4077,9 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *      6). We assume that at least one of those replicas keeps its data.
  *   3. The next epoch adopts a log that is at least as up to date as that
  *      replica's log (rule 1).
- *   4. The adopted log has all committed records, because logs have no gaps and
- *      the leader that wrote its last record had all earlier commits.
+ *   4. The adopted log therefore has all committed records. Logs have no gaps,
+ *      so it is a copy of some leader's log up to its last record, and by the
+ *      same argument that leader had all commits of earlier epochs.
  *
  * WHY READS ARE NEVER STALE
  *
@@ -4073,13 +4088,14 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *      for COMMIT instead of returning the older value (rule 3).
  *   2. That leaves writes in a later epoch. They need that epoch to be active,
  *      so all of its replicas must have joined it.
- *   3. At least one of them was a replica in the reader's epoch, because a view
- *      promotes fewer learners than make a majority. A later view can promote
- *      more, but only after an old replica has joined a newer epoch, because
- *      only a leader with a verified log accepts learners.
- *   4. That old replica joined only after the reader's lease had expired or the
- *      reader had adopted the new view (rules 4 and 8). Either way, the reader
- *      has stopped serving reads in the old epoch.
+ *   3. Some replica of the reader's epoch must then have joined a newer one.
+ *      The next epoch contains such a replica, because it has a majority and
+ *      only a minority is new (rules 6 and 9). To bring in more new replicas,
+ *      its leader must accept learners, so it has joined and is either an old
+ *      replica itself or has heard from one (rule 9).
+ *   4. That old replica joined only after the reader's lease had expired, or
+ *      the reader had exited or adopted the new view (rules 4 and 8). In each
+ *      case, the reader has stopped serving reads in the old epoch.
  *
  * WHAT IS DELIBERATELY NOT HANDLED
  *
@@ -4088,8 +4104,9 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *     replica of the next active epoch has it, which may be hours later.
  *   - Without -sync always, a power failure on several replicas at once can
  *     lose the most recent commits.
- *   - If clock rates differ by more than 10%, reads may be stale. No write is
- *     lost.
+ *   - Reads may be stale for up to a second if clock rates differ by more than
+ *     10%, or if a firewall rejects connections to a live node, which we then
+ *     believe to have exited.
  *   - A failed replica cannot be evicted while etcd is down or while fewer than
  *     a majority are healthy, so its partition stays unavailable. An operator
  *     can override the majority with ?force, at the risk of losing data.
@@ -4170,7 +4187,7 @@ static uint64_t log_ackable_version(const struct log *log) {
 }
 
 /* Return the leader's record of a node, or NULL if it has none. */
-static struct progress *leader_find_follower(struct leader *leader,
+static struct progress *leader_find_progress(struct leader *leader,
                                              unsigned slot) {
     for (unsigned i = 0; i < leader->follower_count; i++)
         if (leader->followers[i].slot == slot)
@@ -4179,8 +4196,8 @@ static struct progress *leader_find_follower(struct leader *leader,
 }
 
 /* Make a follower repeat the handshake, but not before `retry_at`. */
-static void follower_disconnect(struct follower *follower, uint64_t retry_at) {
-    follower->state = FOLLOWER_DISCONNECTED;
+static void follower_restart(struct follower *follower, uint64_t retry_at) {
+    follower->state = FOLLOWER_IDLE;
     follower->link = NULL;
     follower->next_fetch_at = retry_at;
 }
@@ -4222,12 +4239,12 @@ static int leader_append_tombstone(struct partition *partition,
 }
 
 static void leader_send_append(const struct partition *partition,
-                               struct progress *follower, struct slice record) {
+                               struct progress *progress, struct slice record) {
     struct message message = partition_message(partition, MESSAGE_APPEND);
 
     message.body = record;
-    message_send(follower->link, &message);
-    follower->next_offset += record.len;
+    message_send(progress->link, &message);
+    progress->next_offset += record.len;
 }
 
 /* Step 2. Send the record that was just appended to every follower that has
@@ -4237,13 +4254,13 @@ static void leader_replicate(struct partition *partition, struct slice record) {
     uint64_t offset = partition->log.size - record.len;
 
     for (unsigned i = 0; i < leader->follower_count; i++) {
-        struct progress *follower = &leader->followers[i];
+        struct progress *progress = &leader->followers[i];
 
-        if (follower->state != PROGRESS_STREAMING ||
-            follower->next_offset != offset)
+        if (progress->state != PROGRESS_STREAMING ||
+            progress->next_offset != offset)
             continue;
-        if (conn_unsent_bytes(follower->link) <= LINK_QUEUE_MAX)
-            leader_send_append(partition, follower, record);
+        if (conn_unsent_bytes(progress->link) <= LINK_QUEUE_MAX)
+            leader_send_append(partition, progress, record);
     }
 }
 
@@ -4266,7 +4283,7 @@ static void handle_append(struct partition *partition,
     bool is_valid = record_decode(message->body, &record) &&
                     record.version > log->last_version;
     if (!is_valid || log_append(log, &record, policy) != 0)
-        follower_disconnect(&partition->follower, node->now + FETCH_BACKOFF_MS);
+        follower_restart(&partition->follower, node->now + FETCH_BACKOFF_MS);
     else if (starts_resync)
         node->stats.unlogged_resyncs++;
 }
@@ -4299,18 +4316,18 @@ static void follower_send_ack(struct partition *partition) {
  * iteration, by leader_step(). */
 static void handle_ack(struct conn *link, const struct message *message) {
     struct partition *partition = &node->partitions[message->partition_id];
-    struct progress *follower =
-        leader_find_follower(&partition->leader, link->remote.slot);
+    struct progress *progress =
+        leader_find_progress(&partition->leader, link->remote.slot);
     const struct log *log = &partition->log;
 
     partition_schedule(partition);
     if (message->epoch != partition->replicas->epoch)
         return;
-    if (follower == NULL || follower->link != link)
+    if (progress == NULL || progress->link != link)
         return;
-    if (message->ack.match_version > follower->match_version)
-        follower->stalled_since = node->now;
-    follower->match_version = message->ack.match_version;
+    if (message->ack.match_version > progress->match_version)
+        progress->stalled_since = node->now;
+    progress->match_version = message->ack.match_version;
 
     /* Rule 5. A follower has caught up when it has every committed record and
      * has synced its initial copy. Until the epoch is active, we must assume
@@ -4318,14 +4335,14 @@ static void handle_ack(struct conn *link, const struct message *message) {
     uint64_t required_version = partition_is_active(partition)
                                     ? log->commit_version
                                     : log->last_version;
-    if (follower->match_version >= required_version &&
-        message->ack.synced_version >= follower->catch_up_version)
-        follower->is_caught_up = true;
+    if (progress->match_version >= required_version &&
+        message->ack.synced_version >= progress->catch_up_version)
+        progress->is_caught_up = true;
 }
 
 /* Rules 2 and 5. Return true if commits must wait for this follower. */
-static bool leader_must_wait_for(const struct progress *follower) {
-    return !follower->is_learner || follower->is_caught_up;
+static bool leader_must_wait_for(const struct progress *progress) {
+    return !progress->is_learner || progress->is_caught_up;
 }
 
 /* Return the highest version that we and all required followers have. */
@@ -4346,10 +4363,10 @@ static void leader_announce_commit(struct partition *partition) {
 
     message.commit.version = partition->log.commit_version;
     for (unsigned i = 0; i < leader->follower_count; i++) {
-        const struct progress *follower = &leader->followers[i];
+        const struct progress *progress = &leader->followers[i];
 
-        if (follower->state == PROGRESS_STREAMING && !follower->is_learner)
-            message_send(follower->link, &message);
+        if (progress->state == PROGRESS_STREAMING && !progress->is_learner)
+            message_send(progress->link, &message);
     }
     leader->is_commit_announced = true;
 }
@@ -4362,10 +4379,10 @@ static void leader_assert_replicated(const struct partition *partition,
 
     assert(log_ackable_version(&partition->log) >= version);
     for (unsigned i = 0; i < leader->follower_count; i++) {
-        const struct progress *follower = &leader->followers[i];
+        const struct progress *progress = &leader->followers[i];
 
-        if (!follower->is_learner || follower->is_caught_up)
-            assert(follower->match_version >= version);
+        if (!progress->is_learner || progress->is_caught_up)
+            assert(progress->match_version >= version);
     }
 }
 
@@ -4407,7 +4424,7 @@ static void handle_commit(struct partition *partition,
 /* Step 5 and rule 3. Return true if this node may respond from its own log.
  * Call this after the request has arrived. It reads the clock rather than
  * node->now, because the process may have been paused during this iteration. */
-static bool partition_can_serve_reads(const struct partition *partition) {
+static bool partition_can_serve(const struct partition *partition) {
     const struct replica_set *replicas = partition->replicas;
     const struct log *log = &partition->log;
     uint64_t now = now_ms();
@@ -4434,12 +4451,12 @@ static struct progress *leader_add_follower(struct partition *partition,
     struct leader *leader = &partition->leader;
 
     assert(leader->follower_count < FOLLOWERS_MAX);
-    struct progress *follower = &leader->followers[leader->follower_count++];
-    *follower = (struct progress){
+    struct progress *progress = &leader->followers[leader->follower_count++];
+    *progress = (struct progress){
         .slot = slot,
         .is_learner = !replica_set_contains(partition->replicas, slot),
         .stalled_since = node->now};
-    return follower;
+    return progress;
 }
 
 /* Forget the previous epoch, and start waiting to join the new one. */
@@ -4486,15 +4503,15 @@ partition_most_up_to_date_replica(const struct partition *partition) {
     if (!partition_is_leader(partition))
         return NO_SLOT;
     for (unsigned i = 0; i < leader->follower_count; i++) {
-        const struct progress *follower = &leader->followers[i];
+        const struct progress *progress = &leader->followers[i];
 
-        if (follower->is_learner || follower->state == PROGRESS_STREAMING)
+        if (progress->is_learner || progress->state == PROGRESS_STREAMING)
             continue;
-        if (follower->state == PROGRESS_DISCONNECTED)
+        if (progress->state == PROGRESS_IDLE)
             return NO_SLOT;
-        if (follower->fetch_version > best_version) {
-            best_version = follower->fetch_version;
-            best_slot = follower->slot;
+        if (progress->fetch_version > best_version) {
+            best_version = progress->fetch_version;
+            best_slot = progress->slot;
         }
     }
     return best_slot;
@@ -4550,21 +4567,21 @@ static bool leader_can_accept_fetch(struct partition *partition, unsigned slot,
         !partition_has_joined_epoch(partition))
         return false;
 
-    /* A learner must not copy a log that might lack committed records. */
+    /* Rule 9: a learner must not copy a log that may lack committed records. */
     bool is_learner = !replica_set_contains(partition->replicas, slot);
     if (is_learner && !partition->is_log_verified)
         return false;
 
-    const struct progress *follower =
-        leader_find_follower(&partition->leader, slot);
-    if (follower == NULL)
+    const struct progress *progress =
+        leader_find_progress(&partition->leader, slot);
+    if (progress == NULL)
         return partition->leader.follower_count < FOLLOWERS_MAX;
 
-    /* A follower that has caught up must not discard its log in this epoch. A
-     * view that promotes it may already be on its way, and the next epoch may
-     * then depend on that log. */
-    bool has_regressed = message->fetch.last_version < follower->match_version;
-    return !(follower->is_caught_up && has_regressed);
+    /* Rule 5. A follower that asks for records it has already acknowledged
+     * would be told to discard its log. If it had caught up, a view that
+     * promotes it may be on its way, so we make it wait for the next epoch. */
+    bool has_regressed = message->fetch.last_version < progress->match_version;
+    return !(progress->is_caught_up && has_regressed);
 }
 
 /* Register a follower's request for the log. leader_step() answers it. */
@@ -4580,23 +4597,23 @@ static void handle_fetch(struct conn *link, const struct message *message) {
         message_send(link, &retry);
         return;
     }
-    struct progress *follower = leader_find_follower(&partition->leader, slot);
-    if (follower == NULL)
-        follower = leader_add_follower(partition, slot);
+    struct progress *progress = leader_find_progress(&partition->leader, slot);
+    if (progress == NULL)
+        progress = leader_add_follower(partition, slot);
 
     /* With a FETCH on each of two links, we cannot tell which one is newer.
      * Closing the other link makes the follower send FETCH again if needed. */
-    if (follower->link != NULL && follower->link != link)
-        conn_close(follower->link);
+    if (progress->link != NULL && progress->link != link)
+        conn_close(progress->link);
 
     /* A replica that keeps sending FETCH without advancing is stalled. */
     bool has_advanced =
-        version > max(follower->fetch_version, follower->catch_up_version);
-    if (has_advanced || follower->is_learner)
-        follower->stalled_since = node->now;
-    follower->state = PROGRESS_HANDSHAKE;
-    follower->link = link;
-    follower->fetch_version = version;
+        version > max(progress->fetch_version, progress->catch_up_version);
+    if (has_advanced || progress->is_learner)
+        progress->stalled_since = node->now;
+    progress->state = PROGRESS_HANDSHAKE;
+    progress->link = link;
+    progress->fetch_version = version;
     partition_schedule(partition);
 }
 
@@ -4604,29 +4621,29 @@ static void handle_fetch(struct conn *link, const struct message *message) {
  * than the follower's last one, and will send everything that comes after
  * it. */
 static void leader_start_stream(struct partition *partition,
-                                struct progress *follower) {
+                                struct progress *progress) {
     struct log *log = &partition->log;
     struct log_position start;
 
     /* Rule 1: a leader never overrules a replica that is ahead of it. */
-    if (!follower->is_learner && !partition_is_active(partition))
-        assert(follower->fetch_version <= log->last_version);
+    if (!progress->is_learner && !partition_is_active(partition))
+        assert(progress->fetch_version <= log->last_version);
 
-    if (!log_seek(log, follower->fetch_version, &start))
+    if (!log_seek(log, progress->fetch_version, &start))
         return;
 
     /* Rule 7: a follower that is behind the horizon gets a full resync. */
     if (start.version < log->compaction_horizon)
         start = (struct log_position){.version = 0, .offset = LOG_HEADER_SIZE};
-    follower->state = PROGRESS_STREAMING;
-    follower->next_offset = start.offset;
-    follower->catch_up_version = log->last_version;
+    progress->state = PROGRESS_STREAMING;
+    progress->next_offset = start.offset;
+    progress->catch_up_version = log->last_version;
     partition->leader.is_commit_announced = false; /* It needs COMMIT too. */
 
     struct message message = partition_message(partition, MESSAGE_TRUNCATE);
     message.truncate.version = start.version;
     message.truncate.compaction_horizon = log->compaction_horizon;
-    message_send(follower->link, &message);
+    message_send(progress->link, &message);
 }
 
 /* Delete a partition's log file and start over with an empty log. */
@@ -4687,27 +4704,36 @@ static void handle_truncate(struct partition *partition,
     if (logs_match)
         follower->state = FOLLOWER_STREAMING;
     else
-        follower_disconnect(follower, follower->next_fetch_at);
+        follower_restart(follower, follower->next_fetch_at);
+}
+
+/* A partition can become active with only a partial copy of its log if an
+ * operator has force-removed all the complete ones. The missing records are
+ * then lost for good. We append a record, which moves the end of the log beyond
+ * its horizon, so that followers stop treating the log as a partial copy. */
+static void leader_accept_partial_copy(struct partition *partition) {
+    if (log_is_partial_copy(&partition->log))
+        leader_append_tombstone(partition, empty_slice);
 }
 
 /* Send a follower that is behind its next few records from disk. We queue only
  * a little at a time, because requests share the link. */
 static void leader_send_backlog(struct partition *partition,
-                                struct progress *follower) {
+                                struct progress *progress) {
     struct log *log = &partition->log;
     struct scan scan =
-        scan_begin(log, follower->next_offset, &node->read_buffer);
+        scan_begin(log, progress->next_offset, &node->read_buffer);
     struct record record;
 
-    while (follower->next_offset < log->size &&
-           conn_unsent_bytes(follower->link) < BACKLOG_WINDOW) {
+    while (progress->next_offset < log->size &&
+           conn_unsent_bytes(progress->link) < BACKLOG_WINDOW) {
         if (!scan_next(&scan, WHOLE_RECORD, &record)) {
             log_mark_corrupt(log, scan.offset);
             break;
         }
-        leader_send_append(partition, follower, record.encoded);
+        leader_send_append(partition, progress, record.encoded);
     }
-    if (follower->next_offset < log->size)
+    if (progress->next_offset < log->size)
         node->loop.wants_fast_tick = true;
 }
 
@@ -4717,21 +4743,22 @@ static void leader_send_backlog(struct partition *partition,
  * it makes none. We expect nothing while its link is congested but still
  * moving, because our records may be queued behind other data. */
 static bool leader_expects_ack(const struct partition *partition,
-                               const struct progress *follower) {
-    const struct conn *link = follower->link;
-    bool is_behind = follower->match_version < partition->log.last_version;
+                               const struct progress *progress) {
+    const struct conn *link = progress->link;
+    bool is_behind = progress->match_version < partition->log.last_version;
     bool is_congested = conn_unsent_bytes(link) > CONGESTED_BYTES &&
                         node->now < link->last_io_at + CONGESTED_IDLE_MS;
 
-    return follower->state == PROGRESS_STREAMING && is_behind && !is_congested;
+    return progress->state == PROGRESS_STREAMING && is_behind && !is_congested;
 }
 
 /* Bring the followers up to date and commit what they have.
  *
  * Replicas get our log only once we know that it is the most up to date. If it
- * is not, the next view changes the leader. Learners that we have accepted do
- * not wait for this, because one of them may have to replace the very replica
- * that we are waiting to hear from. */
+ * is not, the next view changes the leader. Learners do not wait for this.
+ * Otherwise a replica that is gone for good would block us forever: we would
+ * never hear from it, and could not evict it until a learner had caught up to
+ * take its place. */
 static void leader_step(struct partition *partition) {
     struct leader *leader = &partition->leader;
     bool has_best_log =
@@ -4741,20 +4768,20 @@ static void leader_step(struct partition *partition) {
     if (has_best_log)
         partition->is_log_verified = true;
     for (unsigned i = 0; i < leader->follower_count; i++) {
-        struct progress *follower = &leader->followers[i];
-        bool may_send = has_best_log || follower->is_learner;
+        struct progress *progress = &leader->followers[i];
+        bool may_send = has_best_log || progress->is_learner;
 
-        if (follower->state == PROGRESS_DISCONNECTED)
+        if (progress->state == PROGRESS_IDLE)
             continue;
 
         /* A handshake reads from disk, so too many would delay heartbeats. */
-        if (may_send && follower->state == PROGRESS_HANDSHAKE &&
+        if (may_send && progress->state == PROGRESS_HANDSHAKE &&
             now_ms() < node->now + HANDSHAKE_BUDGET_MS)
-            leader_start_stream(partition, follower);
-        if (may_send && follower->state == PROGRESS_STREAMING)
-            leader_send_backlog(partition, follower);
-        if (!may_send || !leader_expects_ack(partition, follower))
-            follower->stalled_since = node->now;
+            leader_start_stream(partition, progress);
+        if (may_send && progress->state == PROGRESS_STREAMING)
+            leader_send_backlog(partition, progress);
+        if (!may_send || !leader_expects_ack(partition, progress))
+            progress->stalled_since = node->now;
     }
     if (has_best_log)
         leader_advance_commit(partition);
@@ -4765,9 +4792,9 @@ static void follower_step(struct partition *partition) {
 
     if (follower->state == FOLLOWER_STREAMING &&
         learner_log_is_broken(partition))
-        follower_disconnect(follower, follower->next_fetch_at);
+        follower_restart(follower, follower->next_fetch_at);
     switch (follower->state) {
-    case FOLLOWER_DISCONNECTED:
+    case FOLLOWER_IDLE:
         follower_send_fetch(partition);
         break;
     case FOLLOWER_HANDSHAKE:
@@ -4791,9 +4818,9 @@ static void partition_check_invariants(const struct partition *partition) {
     if (partition_is_active(partition))
         assert(partition_is_replica(partition));
 
+    assert((follower->link == NULL) == (follower->state == FOLLOWER_IDLE));
+
     /* Rule 4: nothing is replicated before we have joined the epoch. */
-    assert((follower->link == NULL) ==
-           (follower->state == FOLLOWER_DISCONNECTED));
     if (follower->link != NULL)
         assert(partition_has_joined_epoch(partition) &&
                !partition_is_leader(partition));
@@ -4802,12 +4829,11 @@ static void partition_check_invariants(const struct partition *partition) {
         const struct progress *progress = &leader->followers[i];
 
         assert(partition_is_leader(partition));
-        assert((progress->link == NULL) ==
-               (progress->state == PROGRESS_DISCONNECTED));
+        assert((progress->link == NULL) == (progress->state == PROGRESS_IDLE));
         if (progress->link != NULL)
             assert(partition_has_joined_epoch(partition));
 
-        /* Rules 1 and 5: only a verified log is copied to other nodes. */
+        /* Rules 1 and 9: only a verified log is copied to other nodes. */
         if (progress->state == PROGRESS_STREAMING) {
             assert(partition->is_log_verified);
             assert(progress->next_offset <= log->size);
@@ -4837,7 +4863,8 @@ static void partition_step(struct partition *partition) {
     else
         follower_step(partition);
 
-    /* Learners sync often because their promotion depends on it (rule 5). */
+    /* A learner syncs often, because it is not promoted until its copy is
+     * durable. */
     bool is_learner_sync_due =
         !is_replica && node->now > log->job_started_at + LEARNER_SYNC_MS;
     if (node->sync_always || is_learner_sync_due)
@@ -4856,7 +4883,7 @@ static void handle_leader_message(struct conn *link,
     partition_schedule(partition);
     switch (message->type) {
     case MESSAGE_RETRY:
-        follower_disconnect(&partition->follower, node->now + FETCH_RETRY_MS);
+        follower_restart(&partition->follower, node->now + FETCH_RETRY_MS);
         break;
     case MESSAGE_TRUNCATE:
         handle_truncate(partition, message);
@@ -4877,14 +4904,14 @@ static void partition_forget_link(struct partition *partition,
     struct leader *leader = &partition->leader;
 
     if (partition->follower.link == link)
-        follower_disconnect(&partition->follower,
-                            partition->follower.next_fetch_at);
+        follower_restart(&partition->follower,
+                         partition->follower.next_fetch_at);
     for (unsigned i = 0; i < leader->follower_count; i++) {
-        struct progress *follower = &leader->followers[i];
+        struct progress *progress = &leader->followers[i];
 
-        if (follower->link == link) {
-            follower->state = PROGRESS_DISCONNECTED;
-            follower->link = NULL;
+        if (progress->link == link) {
+            progress->state = PROGRESS_IDLE;
+            progress->link = NULL;
         }
     }
     partition_schedule(partition);
@@ -4906,8 +4933,8 @@ static void partition_forget_link(struct partition *partition,
  * Compaction drops overwritten records. It also drops tombstones, since a key
  * without a record is absent anyway. The log therefore loses its history up to
  * the horizon, and a follower that needs that history gets a full resync (rule
- * 7). This is affordable: the log was half garbage, so the resync is no larger
- * than the writes that made it necessary.
+ * 7). This is rare, because the leader does not compact while a follower is
+ * behind.
  */
 
 #define COMPACT_EAGER_MIN_BYTES (4 * KIB) /* For an idle log or a full disk. */
@@ -4930,16 +4957,16 @@ static bool partition_can_compact(const struct partition *partition) {
     if (!partition_is_leader(partition))
         return partition_is_active(partition);
     for (unsigned i = 0; i < leader->follower_count; i++) {
-        const struct progress *follower = &leader->followers[i];
-        bool is_disk_full = node->peers[follower->slot].report.is_disk_full;
-        bool has_backlog = follower->state == PROGRESS_STREAMING &&
-                           follower->next_offset != partition->log.size;
+        const struct progress *progress = &leader->followers[i];
+        bool is_disk_full = node->peers[progress->slot].report.is_disk_full;
+        bool has_backlog = progress->state == PROGRESS_STREAMING &&
+                           progress->next_offset != partition->log.size;
 
-        if (has_backlog && (leader_must_wait_for(follower) || !is_disk_full))
+        if (has_backlog && (leader_must_wait_for(progress) || !is_disk_full))
             return false;
     }
     /* Holding every lease proves that every replica is reachable. */
-    return partition_can_serve_reads(partition);
+    return partition_can_serve(partition);
 }
 
 /* Return true if a log has enough garbage to be worth compacting. Normally that
@@ -5067,21 +5094,21 @@ static bool compaction_can_install(const struct compaction *compaction) {
            copy->synced_version >= log->synced_version;
 }
 
-/* Point the leader's streams at a new log file. Offsets into the old file are
- * meaningless there, except for its end, so a follower that has a backlog gets
- * another TRUNCATE. */
+/* Point the leader's streams at a new log file. A follower that has been sent
+ * everything continues at the end of the new file. We do not know where any
+ * other follower should continue, so it repeats the handshake. */
 static void leader_move_streams(struct leader *leader, uint64_t old_size,
                                 uint64_t new_size) {
     for (unsigned i = 0; i < leader->follower_count; i++) {
-        struct progress *follower = &leader->followers[i];
+        struct progress *progress = &leader->followers[i];
 
-        if (follower->state != PROGRESS_STREAMING)
+        if (progress->state != PROGRESS_STREAMING)
             continue;
-        if (follower->next_offset == old_size) {
-            follower->next_offset = new_size;
+        if (progress->next_offset == old_size) {
+            progress->next_offset = new_size;
         } else {
-            follower->state = PROGRESS_HANDSHAKE;
-            follower->fetch_version = follower->catch_up_version;
+            progress->state = PROGRESS_HANDSHAKE;
+            progress->fetch_version = progress->catch_up_version;
         }
     }
 }
@@ -5114,7 +5141,8 @@ static void compaction_install(struct compaction *compaction) {
     partition_schedule(partition);
 }
 
-/* End the compaction, and delete the copy unless it was installed. */
+/* End the compaction and delete the copy. An installed copy has been cleared,
+ * so it has neither a name nor a file. */
 static void compaction_end(struct compaction *compaction) {
     unlink(compaction->copy.name);
     log_close(&compaction->copy);
@@ -5199,7 +5227,7 @@ static void compaction_step(struct compaction *compaction, int max_records) {
 
 #define PROMOTE_BATCH_MS   200  /* Lets one view promote many learners. */
 #define FOLLOWER_STALL_MS  2000 /* A replica that stalls longer is evicted. */
-#define DEMOTE_DELAY_MS    1000 /* See replica_is_demoted(). */
+#define DEMOTE_DELAY_MS    1000 /* See replica_needs_demotion(). */
 #define REBALANCE_DELAY_MS 500  /* The quiet time before we follow the ring. */
 #define TAKEOVER_DELAY_MS  2000 /* See plan_orphan_takeover(). */
 #define COUNTER_LIMIT      (UINT32_MAX / 2) /* Records before a new epoch. */
@@ -5207,8 +5235,8 @@ static void compaction_step(struct compaction *compaction, int max_records) {
 
 /* ---- Planning the replica set of one partition. */
 
-/* Return a majority of the replication factor. It is at least two, because with
- * a majority of one, plan_promotions() could never add a replica. */
+/* Return a majority of the replication factor. We treat a factor of one as two,
+ * because rule 9 would otherwise forbid every promotion. */
 static unsigned cluster_majority(void) {
     return (unsigned)max(node->cluster.replication_factor, 2) / 2 + 1;
 }
@@ -5229,33 +5257,34 @@ static bool partition_can_rebalance(const struct partition *partition) {
            node->now > partition->state_since + REBALANCE_DELAY_MS;
 }
 
-/* Step 1. Add the learners that have caught up. Return true if there are any,
- * even if none could be added: commits wait for them (rule 5), and only a new
- * epoch ends that obligation. */
+/* Step 1. Add the learners that have caught up. Return true if a new epoch is
+ * needed. That is also the case if such a learner cannot be added, because
+ * commits wait for it until the epoch ends (rule 5). */
 static bool plan_promotions(const struct partition *partition,
                             struct replica_set *next) {
     const struct leader *leader = &partition->leader;
     bool has_candidates = false;
 
-    /* We add fewer learners than make a majority. Every majority of the new set
-     * then includes an old replica, which knows what leases it has granted. */
+    /* Rule 9. Every majority of the new set must include an old replica, which
+     * knows what leases it has granted. */
     unsigned max_count = partition->replicas->count + cluster_majority() - 1;
 
     if (node->now <= node->planner.promote_after)
         return false;
     for (unsigned i = 0; i < leader->follower_count; i++) {
-        const struct progress *follower = &leader->followers[i];
+        const struct progress *progress = &leader->followers[i];
 
-        if (!follower->is_learner || !follower->is_caught_up)
+        if (!progress->is_learner || !progress->is_caught_up)
             continue;
         has_candidates = true;
 
-        /* Without its link, the slot might belong to another process by now. */
-        if (follower->link == NULL || follower->link->is_dead)
+        /* A learner that has disconnected may have restarted and lost
+         * records. */
+        if (progress->link == NULL || progress->link->is_dead)
             continue;
-        if (ring_assigns(partition->id, follower->slot) &&
+        if (ring_assigns(partition->id, progress->slot) &&
             next->count < max_count)
-            next->slots[next->count++] = (uint8_t)follower->slot;
+            next->slots[next->count++] = (uint8_t)progress->slot;
     }
     return has_candidates;
 }
@@ -5283,12 +5312,12 @@ static bool replica_has_failed(struct partition *partition, unsigned slot) {
 
     /* Only a working leader can tell that a follower is stalled. If our own log
      * is corrupt, the fault may well be ours. */
-    const struct progress *follower =
-        leader_find_follower(&partition->leader, slot);
-    if (follower == NULL || !partition_has_joined_epoch(partition) ||
+    const struct progress *progress =
+        leader_find_progress(&partition->leader, slot);
+    if (progress == NULL || !partition_has_joined_epoch(partition) ||
         partition->log.is_corrupt)
         return false;
-    return node->now > follower->stalled_since + FOLLOWER_STALL_MS;
+    return node->now > progress->stalled_since + FOLLOWER_STALL_MS;
 }
 
 /* Return true if a failed replica may be evicted, given how many are
@@ -5297,8 +5326,8 @@ static bool replica_can_be_evicted(unsigned slot, unsigned healthy_count) {
     if (healthy_count >= cluster_majority())
         return true;
 
-    /* An operator's ?force overrides the majority, but we never leave a replica
-     * set that would have no healthy replica without us. */
+    /* An operator's ?force overrides the majority. If we are the node that is
+     * being removed, we still wait for one healthy replica to take over. */
     if (node->view->members[slot].status != MEMBER_FORCED)
         return false;
     return slot != node->my_slot || healthy_count > 0;
@@ -5333,8 +5362,8 @@ static void plan_evictions(struct partition *partition,
 /* Return true if a replica should move to the back, so that learners get a live
  * leader. We wait a second after the last state change; otherwise two nodes
  * that cannot reach each other would keep demoting one another. */
-static bool replica_is_demoted(const struct partition *partition,
-                               unsigned slot) {
+static bool replica_needs_demotion(const struct partition *partition,
+                                   unsigned slot) {
     return peer_is_unreachable(slot) &&
            node->now > partition->state_since + DEMOTE_DELAY_MS;
 }
@@ -5342,15 +5371,15 @@ static bool replica_is_demoted(const struct partition *partition,
 /* Return true if replica `a` should come before replica `b`. */
 static bool replica_precedes(const struct partition *partition, unsigned a,
                              unsigned b) {
-    bool is_a_demoted = replica_is_demoted(partition, a);
-    bool is_b_demoted = replica_is_demoted(partition, b);
+    bool demotes_a = replica_needs_demotion(partition, a);
+    bool demotes_b = replica_needs_demotion(partition, b);
     bool precedes_now = replica_set_rank(partition->replicas, a) <
                         replica_set_rank(partition->replicas, b);
 
     /* Unreachable replicas go last. */
-    if (is_a_demoted != is_b_demoted)
-        return is_b_demoted;
-    if (is_a_demoted)
+    if (demotes_a != demotes_b)
+        return demotes_b;
+    if (demotes_a)
         return precedes_now;
 
     /* A quiet partition takes the ring's order, except that nodes that decline
@@ -5489,10 +5518,10 @@ static void NORETURN exit_duplicate_member(const struct member *other) {
         other->name, other->host, other->port);
 }
 
-/* Add this process to the view. It takes over the slot of our directory's
- * previous incarnation, if there is one. A member that has our name but another
- * directory is being replaced, so we decommission it. Exit if either of those
- * is still alive, and return false if we cannot tell yet. */
+/* Add this process to the view. Two kinds of member may be in our way: our own
+ * previous incarnation, whose slot we take over, and a node with our name but
+ * another directory, which we replace. Both must be unreachable. Exit if one of
+ * them replies, and return false while we do not know. */
 static bool plan_join(struct view *next) {
     unsigned my_slot = view_find_directory(next, node->self.directory_id);
 
@@ -5542,7 +5571,7 @@ static bool node_is_caught_up(void) {
 }
 
 /* Return true if a decommissioned member can be removed from the view. */
-static bool member_has_left(unsigned slot, const struct view *next) {
+static bool member_can_be_removed(unsigned slot, const struct view *next) {
     const struct view *view = node->view;
 
     if (!member_is_leaving(&view->members[slot]))
@@ -5566,7 +5595,7 @@ static void plan_members(struct view *next) {
 
         if (node->peers[slot].requested_status > member->status)
             member->status = node->peers[slot].requested_status;
-        if (member_has_left(slot, next))
+        if (member_can_be_removed(slot, next))
             memset(member, 0, sizeof *member);
     }
 }
@@ -5706,7 +5735,7 @@ static void view_describe_member(struct buf *out, const struct member *before,
 }
 
 /* Log one line that compares the current view with `old`, which may be NULL. */
-static void view_log_changes(const struct view *old) {
+static void view_announce_changes(const struct view *old) {
     static const struct member nobody;
     struct buf text = {0};
 
@@ -5796,8 +5825,8 @@ static void exit_if_removed(bool was_member) {
                   node->flags.name);
 }
 
-/* Start over with a slot that has a different process in the current view than
- * in `old`, which may be NULL. */
+/* Reset a peer whose incarnation has changed since the view `old`, which may be
+ * NULL. */
 static void peer_reset(unsigned slot, const struct view *old) {
     const struct member *member = &node->view->members[slot];
     struct peer *peer = &node->peers[slot];
@@ -5925,7 +5954,7 @@ static void view_adopt(struct view *view, uint64_t etcd_revision) {
         node->member_since = node->now;
 
     view_apply_members(old);
-    view_log_changes(old);
+    view_announce_changes(old);
     for (unsigned i = 0; i < node->partition_count; i++)
         partition_apply_view(&node->partitions[i]);
     if (node->my_slot == NO_SLOT)
@@ -6139,9 +6168,9 @@ static void etcd_finish_call(struct etcd *etcd, struct slice response) {
     etcd->servers[etcd->current].problem = problem;
     etcd_set_problem(etcd, problem);
 
-    /* We take the revision even if etcd's view is older than ours, so that our
-     * next proposal overwrites it. We never overwrite a foreign or missing
-     * view. */
+    /* If etcd was restored from a snapshot, its view may be older than ours. We
+     * take its revision anyway, so that our next proposal overwrites that view.
+     * We never overwrite a missing view or another cluster's. */
     if (is_ours)
         slice_to_number(json_find_string(response, "mod_revision"), 10,
                         &etcd->view_revision);
@@ -6237,8 +6266,9 @@ static void etcd_step(struct etcd *etcd) {
  * A failure can invalidate a request, for example when the node that it was
  * forwarded to is evicted. We start over if that is harmless. A write that may
  * have been appended is never repeated, because it could then take effect
- * twice. Its client gets 504 instead. After five seconds we give up on any
- * request.
+ * twice. Its client gets 504 instead. We give up on a request after five
+ * seconds, not counting the time that a bulk transfer spends waiting for
+ * bandwidth.
  */
 
 #define REQUEST_TIMEOUT_MS   5000
@@ -6344,8 +6374,8 @@ static void read_evaluate(struct log *log, struct request *request) {
     outcome->entry = entry != NULL ? *entry : (struct index_entry){0};
 
     /* If the key is absent, any uncommitted record might be its tombstone, so
-     * we wait for the whole log. That is also a safe choice if time is
-     * short. */
+     * we wait for the whole log. We do the same if we are over budget, which
+     * saves reading the record's version from disk. */
     if (log->commit_version == log->last_version)
         outcome->version = 0;
     else if (entry != NULL && can_read_disk)
@@ -6481,7 +6511,8 @@ static void write_execute(struct partition *partition, struct request *request,
         return;
     upload_abandon(log, record);
 
-    /* The other errors reveal nothing about the key, so they need not wait. */
+    /* Only a failed precondition reveals something about the key. Any other
+     * error can be returned without waiting for a commit. */
     if (outcome->error != ERR_PRECONDITION_FAILED)
         outcome->version = 0;
 }
@@ -6508,9 +6539,10 @@ partition_is_transferring_leadership(const struct partition *partition) {
  * that exists for the whole time is thus listed exactly once, whatever else is
  * written meanwhile.
  *
- * To find out whether there is a next page, the client's node asks for one line
- * more than it needs. That extra line is left empty, and the cursor stays at
- * the key that it stands for. */
+ * A page must link to the next one only if there are more keys. The client's
+ * node therefore asks for one line more than it needs. If the leader finds a
+ * key for that extra line, it sends an empty line instead and leaves the cursor
+ * at the key, which becomes the first one of the next page. */
 
 /* Respond with the keys that have a prefix, one per line. Stop at the end of
  * the partition, when there are enough, or after about a millisecond. */
@@ -6571,7 +6603,8 @@ static void request_forward(struct request *request, unsigned slot) {
     if (peer_is_unreachable(slot) || link == NULL || !link->is_established)
         return;
 
-    /* A last-moment attempt would probably turn a 503 into a 504. */
+    /* Just before the deadline, the result would probably come too late. We
+     * could then no longer tell the client that nothing was written. */
     if (node->now + FORWARD_MIN_LEFT_MS > request->deadline)
         return;
     request->state = REQUEST_FORWARDED;
@@ -6599,8 +6632,9 @@ static bool bulk_must_wait(const struct partition *partition) {
     const struct leader *leader = &partition->leader;
     unsigned forwarded_count = 0;
 
-    /* Catch-up fills a link up to BACKLOG_WINDOW. So that neither kind of
-     * transfer starves the other, our limit alternates around that size. */
+    /* Bulk requests share the link with catch-up, which sends while fewer than
+     * BACKLOG_WINDOW bytes are queued. Whichever has the higher limit gets all
+     * the bandwidth, so we raise and lower ours every BULK_PHASE_MS. */
     bool has_priority = node->now / BULK_PHASE_MS % 2 == 1;
     size_t queue_max =
         has_priority ? BACKLOG_WINDOW + RECORD_MAX : BACKLOG_WINDOW / 2;
@@ -6634,8 +6668,8 @@ static bool request_belongs_here(const struct partition *partition,
      * the epoch is not active, however, no replica can do better than we
      * can. */
     bool is_impaired =
-        partition->log.is_corrupt || (partition_is_active(partition) &&
-                                      !partition_can_serve_reads(partition));
+        partition->log.is_corrupt ||
+        (partition_is_active(partition) && !partition_can_serve(partition));
     bool can_forward =
         !request_is_from_peer(request) && partition->replicas->count > 1;
     return !is_impaired || !can_forward;
@@ -6653,7 +6687,7 @@ static struct slice request_body(const struct request *request,
  * NEW. */
 static void request_execute(struct partition *partition,
                             struct request *request) {
-    if (!partition_can_serve_reads(partition))
+    if (!partition_can_serve(partition))
         return;
     if (request->kind != REQUEST_READ && requests_are_over_budget())
         return;
@@ -6722,8 +6756,9 @@ static bool request_is_invalidated(const struct partition *partition,
     case REQUEST_EVALUATED:
         return request->outcome.log_generation != partition->log.generation;
     case REQUEST_APPENDED:
-        /* We cannot miss a truncation, because the log stays short for at least
-         * one iteration, and we check in every iteration. */
+        /* If our record is truncated, we notice it here before the log can grow
+         * again. This check runs in every iteration, and new records can arrive
+         * only after another round trip to the leader. */
         return !partition_is_replica(partition) ||
                partition->log.last_version < request->outcome.version;
     case REQUEST_FORWARDED:
@@ -6764,7 +6799,7 @@ static bool request_outcome_is_final(const struct partition *partition,
     if (request->state == REQUEST_APPENDED)
         return true;
     return request->state == REQUEST_EVALUATED &&
-           partition_can_serve_reads(partition);
+           partition_can_serve(partition);
 }
 
 /* Respond with a request's outcome. If the value turns out to be corrupt and
@@ -7251,10 +7286,10 @@ static uint64_t uploads_count_chunks(const struct log *log) {
     return count;
 }
 
-/* Return true if compaction must keep an overwritten record, because the list
- * could not be rebuilt without it. That is the case for a manifest whose chunks
- * still exist, and for the record that replaced it and began the grace period.
- * `copied` is the key's latest entry in the compacted copy, or NULL. */
+/* Return true if compaction must keep an overwritten record for the sake of
+ * this list. As long as a replaced value's chunks exist, we keep its manifest
+ * and the key's next record, whose version starts the grace period. `copied` is
+ * the key's latest entry in the compacted copy, or NULL. */
 static bool uploads_need_record(const struct log *log,
                                 const struct record *record,
                                 const struct index_entry *copied) {
@@ -7263,7 +7298,7 @@ static bool uploads_need_record(const struct log *log,
     return copied != NULL && copied->is_manifest;
 }
 
-/* ---- The leader's part: checking manifests and collecting garbage. */
+/* ---- Checking manifests and collecting garbage, on the leader. */
 
 /* Return false if some chunks were collected before their manifest arrived. */
 static bool manifest_has_all_chunks(const struct log *log,
@@ -7321,7 +7356,7 @@ static void uploads_collect_garbage(struct partition *partition) {
     }
 }
 
-/* ---- The part of the node that talks to the client. */
+/* ---- Uploading and downloading, on the node that the client talks to. */
 
 /* Return true if a client's next request on its partition concerns a chunk. An
  * upload that has no more data to store is ready for its manifest. */
@@ -7356,9 +7391,9 @@ static void transfer_prepare_request(struct client *client,
         index_hash(request->partition_id, transfer_chunk_key(client, storage));
 }
 
-/* Encode the next write of an upload. `payload` describes the client's write as
- * if the buffered part of the body were the whole value. The preconditions and
- * the content type apply only to the manifest. */
+/* Encode the next write of an upload, which is a chunk or the manifest. A chunk
+ * takes only its value from `payload`. The manifest takes everything else: the
+ * key, the content type and the preconditions. */
 static void upload_encode_write(struct buf *out, const struct client *client,
                                 struct write_payload payload) {
     uint8_t key[CHUNK_KEY_SIZE], manifest[MANIFEST_SIZE];
@@ -8637,8 +8672,7 @@ static void flags_parse_etcd(const struct flags *flags) {
     struct slice list = slice_of(flags->etcd), url;
 
     while (comma_list_next(&list, &url))
-        if (strchr(flags->etcd, '\'') != NULL ||
-            etcd_add_server(&node->etcd, url) == NULL)
+        if (etcd_add_server(&node->etcd, url) == NULL)
             exit_bad_etcd_list("-etcd ", url);
 }
 
@@ -8729,14 +8763,15 @@ static bool flags_make_node_unreachable(const struct flags *flags) {
     int literal_only =
         strcmp(flags->host, "localhost") == 0 ? 0 : AI_NUMERICHOST;
 
-    /* We would accept remote nodes, but tell them to connect to themselves. */
+    /* A wildcard means that nodes on other machines are expected, and they
+     * cannot use a loopback -host. */
     if (host_is_wildcard(flags->listen))
         return host_resolves_to_loopback(flags->host, literal_only);
     if (!host_resolves_to_loopback(flags->listen, 0))
         return false;
 
-    /* We listen on loopback, so that must be deliberate and suit all
-     * founders. */
+    /* We listen on loopback. That is an error if it is due to a hostname, or if
+     * any founder is on another machine. */
     if (!host_resolves_to_loopback(flags->listen, literal_only))
         return true;
     if (flags->initial_cluster == NULL)
@@ -9134,8 +9169,9 @@ static void node_start(char **argv) {
  *   6. Advance the clients, send all output, and free dead connections.
  *
  * Because output is sent only in step 6, everything that one iteration produces
- * for a node is batched into one send(). Every step that could take long has a
- * time budget, so heartbeats stay punctual under any load.
+ * for a node is batched into one send(). Work that grows with the load has a
+ * time budget, which keeps heartbeats punctual unless a single disk operation
+ * blocks.
  */
 
 #define TICK_MS            20
@@ -9434,7 +9470,7 @@ static void conn_finish_iteration(struct conn *conn) {
 
 /* Step 6. Clients take turns, one step at a time. Once the budget is spent, the
  * remaining ones stay scheduled for the next iteration. */
-static void loop_write(struct loop *loop) {
+static void loop_serve(struct loop *loop) {
     uint64_t deadline = now_ms() + CLIENT_BUDGET_MS;
     size_t deferred_count = 0;
 
@@ -9540,8 +9576,7 @@ static void loop_housekeeping(struct loop *loop) {
             node->peers[slot].endpoint.address_len = 0;
     logs_housekeeping(loop);
 
-    /* A new node copies hundreds of logs, so these get one line between
-     * them. */
+    /* A new node copies hundreds of logs, so we count them in a single line. */
     if (node->stats.unlogged_resyncs > 0)
         server_log("info",
                    "started a full resync from the leader: partitions=%u",
@@ -9554,9 +9589,10 @@ static void peers_tick(void) {
         if (!slot_is_peer(slot))
             continue;
         peer_maintain_links(slot);
-        peer_log_reachability(slot);
+        peer_announce_reachability(slot);
 
-        /* While another replica is down, our slow disk is better than none. */
+        /* While another replica is down, the cluster needs us for a majority,
+         * so we stop avoiding promotion even if our disk is slow. */
         if (peer_is_unreachable(slot) && view_has_replicas_on(node->view, slot))
             node->disk.slow_until = 0;
     }
@@ -9573,10 +9609,7 @@ static void partitions_tick(void) {
         if (partition_is_transferring_leadership(partition))
             continue;
 
-        /* After a forced takeover, a partial copy may be all that is left. A
-         * record beyond its horizon makes it count as complete. */
-        if (log_is_partial_copy(&partition->log))
-            leader_append_tombstone(partition, empty_slice);
+        leader_accept_partial_copy(partition);
         uploads_collect_garbage(partition);
     }
 }
@@ -9632,8 +9665,9 @@ static void loop_excuse_peers(struct loop *loop, uint64_t pause_ms) {
     for (unsigned slot = 0; slot < NODES_MAX; slot++) {
         struct peer *peer = &node->peers[slot];
 
-        /* A peer is excused only once per reply. Otherwise a node that pauses
-         * all the time would never notice a failure. */
+        /* We restart a peer's timeout only once between two of its replies.
+         * Otherwise a node that pauses all the time would never notice a
+         * failure. */
         if (peer->last_heard_at != peer->excused_at) {
             peer->last_heard_at = node->now;
             peer->excused_at = node->now;
@@ -9701,7 +9735,7 @@ static void loop_iterate(struct loop *loop) {
                                                         : COMPACT_RECORDS_IDLE);
     }
     requests_step();
-    loop_write(loop);
+    loop_serve(loop);
     if (memchr(loop->is_partition_scheduled, true, node->partition_count) !=
         NULL)
         loop->has_more_work = true;

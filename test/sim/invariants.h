@@ -93,7 +93,7 @@ static void check_no_stale_reads(const struct partition_facts *facts,
     /* Steps take time, so an earlier step may have ended in our future. */
     if (epoch >= facts->active_epoch || sim_time() < facts->activated_at)
         return;
-    if (partition_can_serve_reads(partition))
+    if (partition_can_serve(partition))
         run_fail("invariant violated: %s can serve reads of partition %u in "
                  "epoch %" PRIu64 ", although epoch %" PRIu64 " is active",
                  current_host->name, partition->id, epoch, facts->active_epoch);
