@@ -3449,12 +3449,14 @@ static bool member_parse(const char *line, struct view *view) {
     if (fields != 9 || slot >= NODES_MAX)
         return false;
 
-    member.status = MEMBER_FORCED;
-    for (unsigned i = 0; i < ARRAY_LENGTH(member_status_names); i++)
-        if (strcmp(status, member_status_names[i]) == 0)
+    for (unsigned i = 0; i < ARRAY_LENGTH(member_status_names); i++) {
+        if (strcmp(status, member_status_names[i]) == 0) {
             member.status = i;
-    view->members[slot] = member;
-    return true;
+            view->members[slot] = member;
+            return true;
+        }
+    }
+    return false;
 }
 
 /* Parse a partition's line. Return false if it is malformed. */
@@ -7002,9 +7004,13 @@ static void handle_result(struct conn *link, const struct message *message) {
 
     if (request == NULL)
         return;
+    if (!result_decode(request, message, &result)) {
+        /* We do not know what happened, just as if the link had broken. */
+        request->forwarding.link = NULL;
+        return;
+    }
     request->state = REQUEST_NEW;
-    if (!result_decode(request, message, &result) ||
-        result.status == STATUS_DECLINED)
+    if (result.status == STATUS_DECLINED)
         return;
 
     /* If one replica's copy is corrupt, another's may be intact. */

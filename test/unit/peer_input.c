@@ -1,0 +1,62 @@
+/*
+ * Malformed input from etcd or from another node must fail safely. A correct
+ * cluster never sends such input, so these tests call the server's functions
+ * directly.
+ */
+#define main estoraje_main
+#include "../../estoraje.c"
+#undef main
+
+#include <setjmp.h>
+
+#include <cmocka.h>
+
+static struct view *parse_view_with_status(const char *status) {
+    char text[200];
+
+    snprintf(text, sizeof text,
+             "estoraje 2 1 2 3 3 1 7\n"
+             "node 0 a b n1 127.0.0.1 8000 9000 zone %s\n"
+             "7 0\n",
+             status);
+    return view_parse(slice_of(text));
+}
+
+static void test_unknown_member_status_is_rejected(void **state) {
+    struct view *valid = parse_view_with_status("Leaving");
+
+    (void)state;
+    assert_non_null(valid);
+    assert_int_equal(valid->members[0].status, MEMBER_LEAVING);
+    free(valid);
+    assert_null(parse_view_with_status("Sleeping"));
+}
+
+static void test_malformed_result_does_not_repeat_a_write(void **state) {
+    static struct node local_node;
+    struct conn client = {.kind = CONN_CLIENT};
+    struct conn link = {.kind = CONN_LINK_OUTBOUND};
+    struct request write_request = {.kind = REQUEST_WRITE,
+                                    .state = REQUEST_FORWARDED,
+                                    .origin = &client,
+                                    .forwarding = {.id = 1, .link = &link}};
+    struct message message = {.type = MESSAGE_RESULT};
+
+    (void)state;
+    node = &local_node;
+    node->requests.items = &write_request;
+    node->requests.count = 1;
+    message.result.request_id = 1;
+    message.result.status = 504; /* An error must have a message. */
+    handle_result(&link, &message);
+    assert_false(request_can_retry(&write_request));
+}
+
+int main(void) {
+    const struct CMUnitTest tests[] = {
+        cmocka_unit_test(test_unknown_member_status_is_rejected),
+        cmocka_unit_test(test_malformed_result_does_not_repeat_a_write),
+    };
+
+    return cmocka_run_group_tests(tests, NULL, NULL);
+}
