@@ -39,6 +39,7 @@ static void inject_broken_link(int node) {
     print_step("%s cannot reach %s", nodes[node]->name, nodes[other]->name);
     workload_expect_failure(node_bit(node) | node_bit(other));
     network_block(node, other);
+    wait_until(has_blocked_traffic, TIMEOUT_MS, "the link is not blocked");
     sleep_ms(OUTAGE_MS);
     network_unblock();
 }

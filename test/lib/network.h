@@ -32,11 +32,15 @@ static struct relay {
 /* The two nodes that cannot reach each other, or 0. */
 static atomic_uint blocked_pair;
 
+/* A relay has held back data since the latest network_block(). */
+static atomic_bool has_blocked_traffic;
+
 static inline unsigned node_bit(int node) {
     return 1u << node;
 }
 
 static inline void network_block(int a, int b) {
+    has_blocked_traffic = false;
     blocked_pair = node_bit(a) | node_bit(b);
 }
 
@@ -71,20 +75,26 @@ static inline unsigned long remote_socket_inode(int fd) {
 }
 
 static inline bool process_has_socket(pid_t pid, unsigned long inode) {
-    enum { MAX_FD = 256 };
-    char wanted[64];
+    char path[64], wanted[64];
+    bool is_found = false;
 
+    snprintf(path, sizeof path, "/proc/%d/fd", (int)pid);
     snprintf(wanted, sizeof wanted, "socket:[%lu]", inode);
-    for (int fd = 0; fd < MAX_FD; fd++) {
-        char path[64];
+    DIR *fds = opendir(path);
+    if (fds == NULL)
+        return false;
+    while (!is_found) {
+        const struct dirent *entry = readdir(fds);
         char target[64] = "";
 
-        snprintf(path, sizeof path, "/proc/%d/fd/%d", (int)pid, fd);
-        ssize_t len = readlink(path, target, sizeof target - 1);
-        if (len > 0 && strcmp(target, wanted) == 0)
-            return true;
+        if (entry == NULL)
+            break;
+        ssize_t len =
+            readlinkat(dirfd(fds), entry->d_name, target, sizeof target - 1);
+        is_found = len > 0 && strcmp(target, wanted) == 0;
     }
-    return false;
+    closedir(fds);
+    return is_found;
 }
 
 /* Return the bit of the node that opened a connection, or 0 if none did. */
@@ -99,27 +109,34 @@ static inline unsigned connection_origin(int fd) {
     return 0;
 }
 
-/* ---- Relaying a connection. Each direction has a thread of its own. */
+/* ---- Relaying a connection */
 
-struct stream {
-    int from_fd, to_fd;
-    unsigned nodes; /* The nodes at its two ends. */
+/* A connection that a relay has accepted on behalf of a node. */
+struct relayed_connection {
+    int fd;
+    int peer_port;
+    atomic_uint nodes; /* Its destination, and its origin once that is known. */
 };
 
-static inline void wait_while_blocked(unsigned nodes) {
-    while (blocked_pair == nodes)
-        sleep_ms(POLL_INTERVAL_MS);
-}
+/* One direction of a connection. Each has a thread of its own. */
+struct stream {
+    const struct relayed_connection *connection;
+    int from_fd, to_fd;
+    pthread_t thread;
+};
 
 /* Copy bytes until either side closes, and then shut down both sides. */
-static inline void *stream_copy(void *arg) {
+static inline void *stream_main(void *arg) {
     const struct stream *stream = arg;
     struct client destination = {.fd = stream->to_fd};
     char bytes[READ_BYTES];
 
     for (;;) {
         ssize_t len = recv(stream->from_fd, bytes, sizeof bytes, 0);
-        wait_while_blocked(stream->nodes);
+        while (blocked_pair == stream->connection->nodes) {
+            has_blocked_traffic = true;
+            sleep_ms(POLL_INTERVAL_MS);
+        }
         if (len <= 0)
             break;
         if (!client_send(&destination, bytes, (size_t)len))
@@ -130,33 +147,46 @@ static inline void *stream_copy(void *arg) {
     return NULL;
 }
 
-/* A connection that a relay has accepted on behalf of a node. */
-struct relayed_connection {
-    int fd;
-    int node;
-    int peer_port;
-};
+static inline void stream_start(struct stream *stream) {
+    if (pthread_create(&stream->thread, NULL, stream_main, stream) != 0)
+        abort();
+}
+
+/* Copy in both directions until the connection ends.
+ *
+ * Finding the origin can take long on a busy machine. If the traffic waited for
+ * that, the node would time out and reconnect, and the lookups would pile up.
+ * So the traffic goes first, unless a link is blocked right now. */
+static inline void relay_traffic(struct relayed_connection *connection,
+                                 int upstream_fd) {
+    struct stream inbound = {.connection = connection,
+                             .from_fd = connection->fd,
+                             .to_fd = upstream_fd};
+    struct stream outbound = {.connection = connection,
+                              .from_fd = upstream_fd,
+                              .to_fd = connection->fd};
+    bool may_be_blocked = (blocked_pair & connection->nodes) != 0;
+
+    if (may_be_blocked)
+        connection->nodes |= connection_origin(connection->fd);
+    stream_start(&inbound);
+    stream_start(&outbound);
+    if (!may_be_blocked)
+        connection->nodes |= connection_origin(connection->fd);
+    pthread_join(inbound.thread, NULL);
+    pthread_join(outbound.thread, NULL);
+}
 
 static inline void *relay_connection_main(void *arg) {
-    struct relayed_connection *accepted = arg;
-    unsigned nodes = node_bit(accepted->node) | connection_origin(accepted->fd);
-    struct client upstream = client_make(accepted->peer_port);
+    struct relayed_connection *connection = arg;
+    struct client upstream = client_make(connection->peer_port);
 
     upstream.timeout_ms = 0; /* An idle connection stays open. */
-    wait_while_blocked(nodes);
-    if (client_connect(&upstream)) {
-        struct stream inbound = {accepted->fd, upstream.fd, nodes};
-        struct stream outbound = {upstream.fd, accepted->fd, nodes};
-        pthread_t thread;
-
-        if (pthread_create(&thread, NULL, stream_copy, &outbound) != 0)
-            abort();
-        stream_copy(&inbound);
-        pthread_join(thread, NULL);
-    }
+    if (client_connect(&upstream))
+        relay_traffic(connection, upstream.fd);
     client_free(&upstream);
-    close(accepted->fd);
-    free(accepted);
+    close(connection->fd);
+    free(connection);
     return NULL;
 }
 
@@ -176,7 +206,7 @@ static inline void *relay_main(void *arg) {
         struct relayed_connection *accepted =
             realloc_or_abort(NULL, sizeof *accepted);
         accepted->fd = fd;
-        accepted->node = (int)(relay - relays);
+        atomic_init(&accepted->nodes, node_bit((int)(relay - relays)));
         accepted->peer_port = relay->server->peer_port;
 
         pthread_t thread;
