@@ -145,7 +145,7 @@ static void test_corrupt_log_does_not_block_other_logs(void **state) {
     free(value);
 
     wait_for_log_smaller_than(node, INTACT_PARTITION, KEY_COUNT * VALUE_BYTES);
-    server_wait_response(node, "/_ready", 200, "damaged", TIMEOUT_MS);
+    server_wait_response(node, "/_ready", 200, "corrupt", TIMEOUT_MS);
     server_stop(node);
 }
 

@@ -6,7 +6,7 @@
 static void test_ready_names_an_unreachable_etcd_endpoint(void **state) {
     (void)state;
     server_wait_response(nodes[NODE2], "/_ready", 200,
-                         "etcd " UNREACHABLE_ETCD " ", TIMEOUT_MS);
+                         "etcd at " UNREACHABLE_ETCD " ", TIMEOUT_MS);
 }
 
 static void test_etcd_outage_causes_no_errors(void **state) {

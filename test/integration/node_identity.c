@@ -3,6 +3,8 @@
 
 #include "../lib/workload.h"
 
+#define ERROR_PREFIX "estoraje: "
+
 /* Check that a node exits with a one-line error that contains `text`. */
 static void check_startup_error(const char *name, const char *dir,
                                 bool joins_cluster, const char *text) {
@@ -14,6 +16,11 @@ static void check_startup_error(const char *name, const char *dir,
                  etcd_url, secret_path);
     run_command(&result, "%s -port 0 -peerPort 0 -name %s -dataPath %s %s",
                 sandbox.binary, name, dir, cluster_flags);
+
+    /* The node may log the view that it read before it finds the conflict. */
+    char *error = strstr(result.err, ERROR_PREFIX);
+    check(error != NULL, "no error message in: %s", result.err);
+    result.err = error;
     check_command_error(&result, 1, text);
 }
 
@@ -93,7 +100,7 @@ static struct server *wait_for_one_to_exit(struct server *a, struct server *b) {
 
     char *log = server_log(candidate);
     check(exit_code == 1, "exit code %d: %s", exit_code, log);
-    check(text_count(log, "estoraje: ") == 1, "expected one error: %s", log);
+    check(text_count(log, ERROR_PREFIX) == 1, "expected one error: %s", log);
     free(log);
     return candidate;
 }
@@ -105,7 +112,7 @@ static void test_copy_cannot_start_under_another_name(void **state) {
     workload_start();
     workload_run(REQUESTS);
     struct server *copy = copy_node(NODE3);
-    check_cannot_join("node2", copy->dir, "node");
+    check_cannot_join("node2", copy->dir, "is already running");
     workload_run(REQUESTS);
     workload_finish();
 }
