@@ -5888,6 +5888,14 @@ static void partition_unassign(struct partition *partition) {
     partition_set_state(partition, PARTITION_UNASSIGNED);
 }
 
+/* Equal epochs normally imply equal replicas. But if etcd was restored from an
+ * old snapshot, two different views can have the same number. */
+static bool replica_set_is_unchanged(const struct replica_set *before,
+                                     const struct replica_set *after) {
+    return before->epoch == after->epoch &&
+           replica_set_equals(before, after->slots, after->count);
+}
+
 /* Bring a partition up to date with its replica set in the current view. */
 static void partition_apply_view(struct partition *partition) {
     const struct replica_set *previous = partition->replicas;
@@ -5902,7 +5910,7 @@ static void partition_apply_view(struct partition *partition) {
     /* A learner stays until the epoch ends, even if the ring no longer assigns
      * the partition to it, because commits may be waiting for it (rule 5). */
     if (partition->state != PARTITION_UNASSIGNED &&
-        partition->replicas->epoch == previous->epoch)
+        replica_set_is_unchanged(previous, partition->replicas))
         return;
     if (partition_is_replica(partition) ||
         ring_assigns(partition->id, node->my_slot))
@@ -8954,8 +8962,12 @@ static bool identity_parse(const char *text, char state[8]) {
     if (strtoull(checksum_line, NULL, 16) !=
         checksum(text, (size_t)(checksum_line - text), 0))
         return false;
-    return sscanf(text + len, "%" SCNx64 " %7s", &node->self.directory_id,
-                  state) == 2;
+    if (sscanf(text + len, "%" SCNx64 " %7s", &node->self.directory_id,
+               state) != 2)
+        return false;
+    return strcmp(state, IDENTITY_NEW) == 0 ||
+           strcmp(state, IDENTITY_STANDALONE) == 0 ||
+           strcmp(state, IDENTITY_JOINED) == 0;
 }
 
 /* Draw the settings for a new cluster. If one exists, its view overrides

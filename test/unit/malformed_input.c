@@ -1,7 +1,7 @@
 /*
- * Malformed input from etcd or from another node must fail safely. A correct
- * cluster never sends such input, so these tests call the server's functions
- * directly.
+ * Malformed input from etcd, another node or the disk must fail safely. A
+ * correct cluster never produces such input, so these tests call the server's
+ * functions directly.
  */
 #define main estoraje_main
 #include "../../estoraje.c"
@@ -52,10 +52,43 @@ static void test_malformed_result_does_not_repeat_a_write(void **state) {
     assert_false(request_can_retry(&write_request));
 }
 
+/* This can happen after etcd has been restored from an old snapshot. */
+static void test_reused_epoch_resets_the_partition(void **state) {
+    static struct node local_node;
+    static struct view view = {
+        .replica_sets = {{.epoch = 7, .count = 2, .slots = {1, 0}}}};
+    const struct replica_set previous = {
+        .epoch = 7, .count = 2, .slots = {0, 1}};
+    struct partition partition = {.replicas = &previous};
+
+    (void)state;
+    node = &local_node;
+    node->view = &view;
+    partition_begin_epoch(&partition);
+    assert_int_equal(partition.leader.follower_count, 1);
+    partition_apply_view(&partition);
+    assert_int_equal(partition.leader.follower_count, 0);
+}
+
+static void test_unknown_identity_state_is_rejected(void **state) {
+    static struct node local_node;
+    struct buf text = {0};
+    char word[8];
+
+    (void)state;
+    node = &local_node;
+    buf_printf(&text, "estoraje 2 1 2 3 3 1 a unknown\n");
+    buf_printf(&text, "%" PRIx64 "\n", checksum(text.data, text.len, 0));
+    assert_false(identity_parse((const char *)text.data, word));
+    buf_free(&text);
+}
+
 int main(void) {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(test_unknown_member_status_is_rejected),
         cmocka_unit_test(test_malformed_result_does_not_repeat_a_write),
+        cmocka_unit_test(test_reused_epoch_resets_the_partition),
+        cmocka_unit_test(test_unknown_identity_state_is_rejected),
     };
 
     return cmocka_run_group_tests(tests, NULL, NULL);
