@@ -44,9 +44,13 @@ TESTS   = $(foreach slow,$(SLOWEST),$(filter $(slow),$(TEST_PROGRAMS))) \
     $(filter-out $(SLOWEST),$(TEST_PROGRAMS))
 RESULTS = $(TESTS:%=build/test/%.result)
 
+# Everything is built first. Otherwise make would start the programs in the
+# order in which they become ready, and the slowest ones would run last.
 test: need-proc need-test ## Run all tests (make test-NAME runs one program)
 	@mkdir -p build/test
 	@rm -f $(RESULTS)
+	@echo "Building $(words $(TESTS)) test programs"
+	@$(MAKE) -s -j2 build/asan/estoraje $(TESTS:%=build/test/%)
 	@$(MAKE) --no-print-directory -k -j2 $(TESTS:%=pass-%); \
 	    test/lib/report.sh summary $(RESULTS)
 
