@@ -5,6 +5,13 @@
 
 #include <limits.h>
 
+/* This program forks a thousand times. AddressSanitizer normally retains 256 MB
+ * of freed memory, whose page tables each fork would have to copy. The setting
+ * does not affect the server. */
+const char *__asan_default_options(void) {
+    return "quarantine_size_mb=1";
+}
+
 /* ---- Every bit of a log */
 
 /* Check the response for a key whose record may have a flipped bit. The last
