@@ -55,7 +55,7 @@
  *   A request arrives         client_step(), then request_step()
  *   A write is committed      leader_append(), leader_advance_commit()
  *   A read is served          partition_can_serve(), read_evaluate()
- *   A node fails              peer_is_unreachable(), plan_evictions()
+ *   A node fails              node_health(), plan_evictions()
  *   A node joins or returns   plan_join(), handle_fetch(), plan_promotions()
  *   A node is removed         admin_decommission(), plan_members()
  *   A node stops              shutdown_step(), replica_precedes()
@@ -120,7 +120,7 @@
 #define CHUNK_SIZE        (256 * KIB) /* Larger values are split into chunks. */
 #define COMPACT_MIN_BYTES MIB         /* Less garbage is normally ignored. */
 #define UPLOAD_GRACE_MS   50000       /* Unused chunks are kept this long. */
-#define SLOW_DISK_MS      60000       /* A slow disk is avoided this long. */
+#define PENALTY_STEP_MS   10000       /* See peer_penalize(). */
 #endif
 
 #define ARRAY_LENGTH(array) (sizeof(array) / sizeof((array)[0]))
@@ -143,7 +143,8 @@
  *   version      A record's position in its log, like Raft's (term, index). The
  *                high 32 bits are the epoch and the low 32 bits are a counter.
  *
- * Fields that end in _at, _since, _after or _until are now_ms() timestamps.
+ * Fields that end in _at, _since, _after or _until are now_ms() timestamps, and
+ * those that end in _runtime are readings of node->runtime.
  * In comments, "we" is the node that runs the code.
  */
 
@@ -245,7 +246,7 @@ struct log {
 
     uint64_t synced_version; /* Records up to this version are durable. */
     bool has_job;            /* A worker is syncing or truncating the file. */
-    uint64_t job_started_at;
+    uint64_t job_started_runtime;
 
     /* log_reset_index() clears the remaining fields. */
     uint64_t size;           /* The file offset of the next record. */
@@ -284,7 +285,7 @@ struct progress {
     uint64_t next_offset;      /* The next record to stream, in our file. */
     uint64_t match_version;    /* It has acknowledged everything up to here. */
     bool is_caught_up;         /* It has had every committed record. */
-    uint64_t stalled_since;    /* Reset when it advances or owes us nothing. */
+    uint64_t progress_runtime; /* When it last advanced or owed nothing. */
 };
 
 /* The leader's state for one epoch. It stays empty on all other nodes. */
@@ -434,6 +435,7 @@ enum error {
     ERR_RECOVERING,
     ERR_NOT_A_MEMBER,
     ERR_CATCHING_UP,
+    ERR_ISOLATED,
     ERR_STOPPING,
 
     /* A node cannot be decommissioned. */
@@ -554,7 +556,8 @@ struct conn {
     bool is_scheduled;   /* It is in loop.scheduled. */
     bool is_established;
     bool is_dead; /* It will be freed at the end of this iteration. */
-    uint64_t last_io_at, last_received_at;
+    uint64_t last_io_at;
+    uint64_t last_received_runtime;
     struct buf in, out;
     struct client client; /* Only for CONN_CLIENT. */
     struct remote remote; /* Only for the two kinds of link. */
@@ -574,9 +577,13 @@ struct endpoint {
 struct node_report {
     uint64_t keys, bytes;
     bool is_disk_full;
+    bool is_sync_overdue;
     bool declines_leadership;            /* Other replicas should lead. */
     char disk_problem[MESSAGE_TEXT_MAX]; /* Empty if there is none. */
 };
+
+/* Our verdict on a node or a replica, from worst to best. */
+enum health { HEALTH_FAILED, HEALTH_SLOW, HEALTH_GOOD };
 
 /* What we know about another node, apart from its entry in the view. */
 struct peer {
@@ -585,10 +592,10 @@ struct peer {
     uint64_t reconnect_at[LINK_KINDS];
     uint64_t data_link_seen_at;
 
-    uint64_t last_heard_at;
-    uint64_t excused_at;  /* See loop_excuse_peers(). */
-    bool has_exited;      /* Its port rejects connections. */
-    bool was_unreachable; /* As of our latest log line about it. */
+    uint64_t last_heard_runtime;
+    uint64_t penalty_end_runtime; /* When its penalty will have decayed to 0. */
+    bool has_exited;              /* Its port rejects connections. */
+    enum health announced_health; /* As of our latest log line about it. */
 
     uint64_t lease_held_until;    /* The lease that it has granted to us. */
     uint64_t lease_granted_until; /* The lease that we have granted to it. */
@@ -669,8 +676,8 @@ struct disk_state {
     uint64_t free_bytes;
     uint64_t headroom_bytes; /* Must stay free for compaction and deletes. */
     bool is_full;
-    uint64_t slow_until; /* We avoid being a replica until then. */
-    int reserve_fd;      /* A file that we shrink when space runs out. */
+
+    int reserve_fd; /* A file that we shrink when space runs out. */
     uint64_t reserve_bytes;
 };
 
@@ -717,7 +724,8 @@ struct etcd {
     struct conn *conn;
     bool is_calling;
     bool is_swap; /* The latest call tries to change the view. */
-    uint64_t call_started_at, last_response_at, next_poll_at;
+    uint64_t call_started_runtime;
+    uint64_t last_response_at, next_poll_at;
     enum etcd_problem problem; /* As reported in our log and metrics. */
     uint64_t view_revision;    /* etcd's own version number for the view. */
 };
@@ -774,7 +782,12 @@ struct node {
     struct flags flags;
     char secret[256]; /* The contents of -secretFile. */
     bool sync_always;
-    uint64_t now; /* The time of the current iteration. */
+    uint64_t now; /* The time at which the current iteration began. */
+
+    /* A second clock, which nearly stands still while this process is paused or
+ * starved of CPU time. Timeouts that judge a peer, a link, etcd or the disk use
+ * it, so that we do not blame them for our own delays. */
+    uint64_t runtime;
 
     /* Our identity, most of which is kept in the file "node". */
     struct member self;
@@ -1291,6 +1304,9 @@ static const struct {
                           "this node has not joined the cluster yet; retry "
                           "later, and check its log if this persists"},
     [ERR_CATCHING_UP] = {503, "this node is still catching up; retry later"},
+    [ERR_ISOLATED] = {503,
+                      "this node cannot reach enough replicas to serve any "
+                      "partition; start the other nodes or check the network"},
     [ERR_STOPPING] = {503, "this node is stopping; use another node"},
 
     [ERR_BAD_SECRET] = {403, "missing or wrong secret; send Authorization: "
@@ -1951,8 +1967,9 @@ static bool log_seek(struct log *log, uint64_t version,
  *   - A long computation, such as recovery, is split into short steps.
  */
 
-#define SLOW_SYNC_MS     2000 /* With -sync always, a slower disk is avoided. */
-#define RECOVERY_STEP_MS 5
+#define SYNC_ALWAYS_OVERDUE_MS 2000
+#define SYNC_SECOND_OVERDUE_MS 10000
+#define RECOVERY_STEP_MS       5
 
 /* ---- Jobs. */
 
@@ -2089,7 +2106,7 @@ static bool log_submit_job(struct log *log, struct job job) {
     job.syncs_directory = log->is_name_unsynced;
     job.partition_id = log->partition_id;
     job.last_version = log->last_version;
-    log->job_started_at = node->now;
+    log->job_started_runtime = node->runtime;
     return job.fd >= 0 && job_submit(&job);
 }
 
@@ -2135,7 +2152,10 @@ static void log_start_truncate(struct log *log, uint64_t version) {
 }
 
 static bool log_sync_is_overdue(const struct log *log) {
-    return node->now > log->job_started_at + SLOW_SYNC_MS;
+    uint64_t limit_ms =
+        node->sync_always ? SYNC_ALWAYS_OVERDUE_MS : SYNC_SECOND_OVERDUE_MS;
+
+    return log->has_job && node->runtime > log->job_started_runtime + limit_ms;
 }
 
 /* Record that the records covered by a sync job are durable. */
@@ -2176,8 +2196,7 @@ static void log_finish_job(const struct job *job) {
         if (partition->id < node->recovery.next_partition)
             node->recovery.next_partition = partition->id;
     } else {
-        if (node->sync_always && !is_for_copy && log_sync_is_overdue(log))
-            node->disk.slow_until = node->now + SLOW_DISK_MS;
+
         log_finish_sync(log, job);
     }
 }
@@ -2989,7 +3008,7 @@ static struct conn *conn_create(int fd, enum conn_kind kind) {
     conn->kind = kind;
     conn->fd = fd;
     conn->last_io_at = node->now;
-    conn->last_received_at = node->now;
+    conn->last_received_runtime = node->runtime;
     conn->remote.slot = NO_SLOT;
     loop->conns = array_grow(loop->conns, index, sizeof *loop->conns);
     loop->polls = array_grow(loop->polls, index, sizeof *loop->polls);
@@ -3022,14 +3041,13 @@ static int conn_receive(struct conn *conn) {
     if (received < 0)
         return is_transient_error(errno) ? 0 : errno;
 
-    /* node->now still holds the time from before poll(). */
-    conn->last_received_at = now_ms();
-    conn->last_io_at = conn->last_received_at;
+    conn->last_io_at = node->now;
+    conn->last_received_runtime = node->runtime;
     if (is_continuation) {
         conn->in.len += (size_t)received;
         return 0;
     }
-    conn->client.header_wait_since = conn->last_received_at;
+    conn->client.header_wait_since = node->now;
     buf_shrink(&conn->in);
     buf_add(&conn->in, space, (size_t)received);
     return 0;
@@ -3152,7 +3170,8 @@ enum message_type {
 enum {
     REPLY_GRANTS_LEASE = 1 << 0,
     REPLY_DISK_FULL = 1 << 1,
-    REPLY_DECLINES_LEADERSHIP = 1 << 2
+    REPLY_DECLINES_LEADERSHIP = 1 << 2,
+    REPLY_SYNC_OVERDUE = 1 << 3
 };
 
 /* To build a message, initialize its type and then assign the arguments. That
@@ -3592,9 +3611,17 @@ static void identity_save(const char *state) {
  * That link carries only heartbeats and views, so bulk transfers cannot delay
  * them. A reply always travels on the link that carried the request.
  *
- * Failure detection. Every node sends heartbeats every 200 ms. A peer counts as
- * unreachable after one second without a reply, or as soon as its port rejects
- * connections, which means that its process has exited.
+ * Health. Every node sends heartbeats every 200 ms, and judges each peer to be
+ * in one of three conditions:
+ *
+ *   FAILED   It has not replied for a second, or its port rejects connections,
+ *            which means that its process has exited. We call it unreachable.
+ *   SLOW     It reports a sync that is overdue, or it is on probation because
+ *   it
+ *            has stalled several times recently.
+ *   GOOD     Neither of the above.
+ *
+ * Evictions, promotions and the status pages all rely on this one verdict.
  *
  * Leases. A heartbeat reply also grants a lease, which says: "For the next
  * second, I will not join any epoch that you do not know about." A replica that
@@ -3612,6 +3639,9 @@ static void identity_save(const char *state) {
 
 #define HEARTBEAT_MS          200
 #define PEER_TIMEOUT_MS       1000
+#define STALL_MS              600 /* A longer gap between replies is a stall. */
+#define PENALTY_MAX_MS        (9 * PENALTY_STEP_MS)
+#define PROBATION_MS          (3 * PENALTY_STEP_MS) /* Above this penalty. */
 #define LEASE_MS              1000
 #define LEASE_GRANT_MS        (LEASE_MS + LEASE_MS / 10)
 #define RECONNECT_MS          40
@@ -3626,7 +3656,52 @@ static bool peer_is_unreachable(unsigned slot) {
     if (slot == node->my_slot)
         return false;
     return peer->has_exited ||
-           node->now > peer->last_heard_at + PEER_TIMEOUT_MS;
+           node->runtime > peer->last_heard_runtime + PEER_TIMEOUT_MS;
+}
+
+/* Return a peer's penalty, which decays by one second per second. */
+static uint64_t peer_penalty_ms(const struct peer *peer) {
+    return max(peer->penalty_end_runtime, node->runtime) - node->runtime;
+}
+
+/* Increase the penalty of a peer that has stalled. In quick succession, the
+ * penalties are 10, 30, 70 and 90 seconds. So two stalls are forgiven, and
+ * probation ends at most a minute after the last one. */
+static void peer_penalize(struct peer *peer) {
+    uint64_t penalty_ms = 2 * peer_penalty_ms(peer) + PENALTY_STEP_MS;
+
+    peer->penalty_end_runtime = node->runtime + min(penalty_ms, PENALTY_MAX_MS);
+}
+
+/* Judge a peer or this node. */
+static enum health node_health(unsigned slot) {
+    const struct peer *peer = &node->peers[slot];
+
+    if (peer_is_unreachable(slot))
+        return HEALTH_FAILED;
+    if (peer->report.is_sync_overdue || peer_penalty_ms(peer) > PROBATION_MS)
+        return HEALTH_SLOW;
+    return HEALTH_GOOD;
+}
+
+/* Record that a peer has replied to a heartbeat.
+ *
+ * A reply counts only if the data link works too, since a network can pass
+ * small packets and drop large ones. We ignore an outdated time from the data
+ * link, because following it in small steps would turn one stall into
+ * several. */
+static void peer_note_reply(struct peer *peer) {
+    const struct conn *data_link = peer->links[LINK_DATA];
+    uint64_t heard_runtime = node->runtime;
+
+    if (data_link != NULL && data_link->is_established)
+        heard_runtime = data_link->last_received_runtime;
+    peer->has_exited = false;
+    if (node->runtime > heard_runtime + HEARTBEAT_MS)
+        return;
+    if (heard_runtime > peer->last_heard_runtime + STALL_MS)
+        peer_penalize(peer);
+    peer->last_heard_runtime = max(peer->last_heard_runtime, heard_runtime);
 }
 
 /* Return true if `slot` holds a member other than this node. */
@@ -3654,27 +3729,34 @@ static void peer_handle_closed_port(unsigned slot) {
     peer->endpoint.address_len = 0;
 }
 
-/* Log it if a peer has become unreachable or reachable since the last call. */
-static void peer_announce_reachability(unsigned slot) {
+/* Log a peer's health if it has changed since the last call. */
+static void peer_announce_health(unsigned slot) {
     struct peer *peer = &node->peers[slot];
-    bool is_unreachable = peer_is_unreachable(slot);
+    const char *name = member_name(slot);
+    enum health health = node_health(slot);
+    bool was_unreachable = peer->announced_health == HEALTH_FAILED;
 
     /* Until we have joined, this peer may be our own previous incarnation. */
-    if (node->my_slot == NO_SLOT)
+    if (node->my_slot == NO_SLOT || health == peer->announced_health)
         return;
-    if (is_unreachable == peer->was_unreachable)
-        return;
-    peer->was_unreachable = is_unreachable;
-    if (!is_unreachable)
-        server_log("info", "node %s is reachable again", member_name(slot));
-    else if (peer->has_exited)
-        server_log("warning", "node %s is unreachable: its port is closed",
-                   member_name(slot));
-    else
-        server_log("warning",
-                   "node %s is unreachable: no heartbeat reply for %" PRIu64
-                   " ms",
-                   member_name(slot), node->now - peer->last_heard_at);
+    peer->announced_health = health;
+    switch (health) {
+    case HEALTH_FAILED:
+        server_log("warning", "node %s is unreachable: %s", name,
+                   peer->has_exited ? "its port is closed"
+                                    : "no heartbeat reply for a second");
+        break;
+    case HEALTH_SLOW:
+        server_log("warning", "node %s is slow: %s", name,
+                   peer->report.is_sync_overdue
+                       ? "a sync is overdue"
+                       : "it is on probation after repeated stalls");
+        break;
+    case HEALTH_GOOD:
+        server_log("info", "node %s is %s again", name,
+                   was_unreachable ? "reachable" : "healthy");
+        break;
+    }
 }
 
 /* ---- Reports.
@@ -3708,6 +3790,8 @@ static void report_add_partition(struct node_report *report,
 
     report->keys += log->index.count - uploads_count_chunks(log);
     report->bytes += log->index.live_bytes;
+    if (log_sync_is_overdue(log))
+        report->is_sync_overdue = true;
 
     /* A leader cannot send a corrupt log to learners. */
     if (log->is_corrupt &&
@@ -3727,9 +3811,7 @@ static void report_refresh(void) {
 
     if (node->disk.is_full)
         strcpy(report.disk_problem, "is full; delete keys or add disk space");
-    else if (node->now < node->disk.slow_until)
-        strcpy(report.disk_problem,
-               "is slow, so the node gives up its replicas for a minute");
+
     for (unsigned i = 0; i < node->partition_count; i++)
         report_add_partition(&report, &node->partitions[i]);
     report_store(node->my_slot, &report);
@@ -3740,6 +3822,8 @@ static void report_encode(const struct node_report *report,
                           struct message *message, struct buf *text) {
     if (report->is_disk_full)
         message->reply.flags |= REPLY_DISK_FULL;
+    if (report->is_sync_overdue)
+        message->reply.flags |= REPLY_SYNC_OVERDUE;
     if (report->declines_leadership)
         message->reply.flags |= REPLY_DECLINES_LEADERSHIP;
     buf_printf(text, "%" PRIu64 " %" PRIu64 " %s%c", report->keys,
@@ -3751,6 +3835,7 @@ static struct node_report report_decode(const struct message *message) {
     struct slice body = message->body;
     struct node_report report = {
         .is_disk_full = message->reply.flags & REPLY_DISK_FULL,
+        .is_sync_overdue = message->reply.flags & REPLY_SYNC_OVERDUE,
         .declines_leadership =
             message->reply.flags & REPLY_DECLINES_LEADERSHIP};
 
@@ -3825,8 +3910,9 @@ static void handle_heartbeat_reply(struct conn *link,
     struct peer *peer = &node->peers[link->remote.slot];
     struct node_report report = report_decode(message);
 
-    peer->last_heard_at = node->now;
-    peer->has_exited = false;
+    peer_note_reply(peer);
+    if (report.is_sync_overdue)
+        peer_penalize(peer);
     if (message->reply.flags & REPLY_GRANTS_LEASE) {
         uint64_t expiry = message->reply.heartbeat_sent_at + LEASE_MS;
 
@@ -4017,9 +4103,9 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *   5. Once a learner has caught up, commits wait for it too. Otherwise it
  *      could fall behind again just as a view makes it a replica. For the same
  *      reason, it may not discard its log during that epoch.
- *   6. Only the first reachable replica evicts or reorders other replicas, so
- *      that they do not make competing changes. An eviction must leave a
- *      majority of the replication factor.
+ *   6. Only the first healthy replica evicts or reorders other replicas, so
+ *      that they do not make competing changes. A replica is evicted only if a
+ *      majority of the replication factor remains and is healthier.
  *   7. Compaction removes old records, up to a version that we call its
  *      horizon. A follower whose log ends before the horizon might miss a
  *      tombstone, so it discards its log and copies all of the leader's. That
@@ -4117,7 +4203,8 @@ static bool handle_hello(struct conn *link, const struct message *message) {
 #define FETCH_RETRY_MS      5   /* The delay after RETRY. */
 #define FETCH_BACKOFF_MS    200 /* The delay when our disk may be failing. */
 #define LEARNER_SYNC_MS     20
-#define HANDSHAKE_BUDGET_MS 200 /* Time for handshakes in one iteration. */
+#define FOLLOWER_STALL_MS   2000 /* A follower that stalls longer fails. */
+#define HANDSHAKE_BUDGET_MS 200  /* Time for handshakes in one iteration. */
 #define BACKLOG_WINDOW      (64 * KIB) /* Bytes queued on a link in catch-up. */
 #define LINK_QUEUE_MAX      (4 * MIB)  /* Bytes queued on a link at any time. */
 #define CONGESTED_BYTES     (2 * CHUNK_SIZE) /* See leader_expects_ack(). */
@@ -4202,6 +4289,60 @@ static void follower_restart(struct follower *follower, uint64_t retry_at) {
     follower->state = FOLLOWER_IDLE;
     follower->link = NULL;
     follower->next_fetch_at = retry_at;
+}
+
+/* ---- Which nodes are fit to be replicas. */
+
+/* Return a majority of the replication factor. We treat a factor of one as two,
+ * because rule 9 would otherwise forbid every promotion. */
+static unsigned cluster_majority(void) {
+    return (unsigned)max(node->cluster.replication_factor, 2) / 2 + 1;
+}
+
+/* Return true if our own log is unfit to serve as a replica. */
+static bool local_log_has_failed(const struct log *log) {
+    if (log->io_error != 0 || log->is_corrupt)
+        return true;
+    return log->is_indexed && log_is_partial_copy(log);
+}
+
+/* Judge a replica or learner. This is its node's health, unless it has a
+ * problem with this particular partition. */
+static enum health replica_health(struct partition *partition, unsigned slot) {
+    const struct progress *progress =
+        leader_find_progress(&partition->leader, slot);
+
+    if (slot == node->my_slot && local_log_has_failed(&partition->log))
+        return HEALTH_FAILED;
+
+    /* Only a working leader can tell that a follower is stalled. If our own log
+     * is corrupt, the fault may well be ours. */
+    bool can_judge = progress != NULL &&
+                     partition_has_joined_epoch(partition) &&
+                     !partition->log.is_corrupt;
+    if (can_judge &&
+        node->runtime > progress->progress_runtime + FOLLOWER_STALL_MS)
+        return HEALTH_FAILED;
+    return node_health(slot);
+}
+
+/* Rule 6. Return true if a replica set is better off without a node, because it
+ * has a majority of replicas that are all healthier. Such a node is evicted if
+ * it is a replica, and is not promoted if it is a learner. A slow node thus
+ * stays out until it recovers, or until another replica fails and it is
+ * needed. */
+static bool replica_is_dispensable(struct partition *partition,
+                                   const struct replica_set *set,
+                                   unsigned slot) {
+    enum health health = replica_health(partition, slot);
+    unsigned healthier_count = 0;
+
+    if (health == HEALTH_GOOD)
+        return false;
+    for (unsigned rank = 0; rank < set->count; rank++)
+        if (replica_health(partition, set->slots[rank]) > health)
+            healthier_count++;
+    return healthier_count >= cluster_majority();
 }
 
 /* ---- Writing and reading, in the order of the five steps above. */
@@ -4301,9 +4442,6 @@ static void follower_send_ack(struct partition *partition) {
         follower->acked_synced_version == synced_version)
         return;
 
-    /* A learner with a slow disk avoids promotion by not acknowledging. */
-    if (!partition_is_replica(partition) && node->now < node->disk.slow_until)
-        return;
     follower->has_acked = true;
     follower->acked_match_version = match_version;
     follower->acked_synced_version = synced_version;
@@ -4328,8 +4466,13 @@ static void handle_ack(struct conn *link, const struct message *message) {
     if (progress == NULL || progress->link != link)
         return;
     if (message->ack.match_version > progress->match_version)
-        progress->stalled_since = node->now;
+        progress->progress_runtime = node->runtime;
     progress->match_version = message->ack.match_version;
+
+    /* Commits must not start waiting for a learner that we would not keep. */
+    if (progress->is_learner &&
+        replica_is_dispensable(partition, partition->replicas, progress->slot))
+        return;
 
     /* Rule 5. A follower has caught up when it has every committed record and
      * has synced its initial copy. Until the epoch is active, we must assume
@@ -4457,7 +4600,7 @@ static struct progress *leader_add_follower(struct partition *partition,
     *progress = (struct progress){
         .slot = slot,
         .is_learner = !replica_set_contains(partition->replicas, slot),
-        .stalled_since = node->now};
+        .progress_runtime = node->runtime};
     return progress;
 }
 
@@ -4612,7 +4755,7 @@ static void handle_fetch(struct conn *link, const struct message *message) {
     bool has_advanced =
         version > max(progress->fetch_version, progress->catch_up_version);
     if (has_advanced || progress->is_learner)
-        progress->stalled_since = node->now;
+        progress->progress_runtime = node->runtime;
     progress->state = PROGRESS_HANDSHAKE;
     progress->link = link;
     progress->fetch_version = version;
@@ -4783,10 +4926,18 @@ static void leader_step(struct partition *partition) {
         if (may_send && progress->state == PROGRESS_STREAMING)
             leader_send_backlog(partition, progress);
         if (!may_send || !leader_expects_ack(partition, progress))
-            progress->stalled_since = node->now;
+            progress->progress_runtime = node->runtime;
     }
     if (has_best_log)
         leader_advance_commit(partition);
+}
+
+/* Make our learners send ACK again. Their leaders then reconsider whether to
+ * promote them, even in partitions that get no writes. */
+static void learners_repeat_acks(void) {
+    for (unsigned i = 0; i < node->partition_count; i++)
+        if (!partition_is_replica(&node->partitions[i]))
+            node->partitions[i].follower.has_acked = false;
 }
 
 static void follower_step(struct partition *partition) {
@@ -4868,7 +5019,8 @@ static void partition_step(struct partition *partition) {
     /* A learner syncs often, because it is not promoted until its copy is
      * durable. */
     bool is_learner_sync_due =
-        !is_replica && node->now > log->job_started_at + LEARNER_SYNC_MS;
+        !is_replica &&
+        node->runtime > log->job_started_runtime + LEARNER_SYNC_MS;
     if (node->sync_always || is_learner_sync_due)
         log_start_sync(log);
 }
@@ -5204,11 +5356,12 @@ static void compaction_step(struct compaction *compaction, int max_records) {
  * The plan for a partition has four steps:
  *
  *   1. Promote the learners that have caught up.
- *   2. Evict failed replicas, provided that a healthy majority remains.
+ *   2. Evict failed or slow replicas, provided that a healthier majority
+ *      remains.
  *   3. Sort the replicas, which determines the leader.
  *   4. Drop surplus replicas, once those that the ring assigns are in place.
  *
- * The first reachable replica manages the partition, and any other replica may
+ * The first healthy replica manages the partition, and any other replica may
  * only evict itself (rule 6). An evicted node comes back as a learner. Every
  * change begins a new epoch.
  *
@@ -5228,7 +5381,6 @@ static void compaction_step(struct compaction *compaction, int max_records) {
  */
 
 #define PROMOTE_BATCH_MS   200  /* Lets one view promote many learners. */
-#define FOLLOWER_STALL_MS  2000 /* A replica that stalls longer is evicted. */
 #define DEMOTE_DELAY_MS    1000 /* See replica_needs_demotion(). */
 #define REBALANCE_DELAY_MS 500  /* The quiet time before we follow the ring. */
 #define TAKEOVER_DELAY_MS  2000 /* See plan_orphan_takeover(). */
@@ -5237,20 +5389,15 @@ static void compaction_step(struct compaction *compaction, int max_records) {
 
 /* ---- Planning the replica set of one partition. */
 
-/* Return a majority of the replication factor. We treat a factor of one as two,
- * because rule 9 would otherwise forbid every promotion. */
-static unsigned cluster_majority(void) {
-    return (unsigned)max(node->cluster.replication_factor, 2) / 2 + 1;
-}
-
-/* Rule 6. Return true if we are the partition's first reachable replica. */
+/* Rule 6. Return true if every replica that ranks before us is in worse health
+ * than we are. That is always true for the leader. */
 static bool partition_is_managed_here(const struct partition *partition) {
     const struct replica_set *replicas = partition->replicas;
 
-    for (unsigned rank = 0; rank < replicas->count; rank++)
-        if (!peer_is_unreachable(replicas->slots[rank]))
-            return replicas->slots[rank] == node->my_slot;
-    return false;
+    for (unsigned rank = 0; replicas->slots[rank] != node->my_slot; rank++)
+        if (node_health(replicas->slots[rank]) >= node_health(node->my_slot))
+            return false;
+    return true;
 }
 
 /* Return true if we lead the partition and it has been active for a while. */
@@ -5291,74 +5438,48 @@ static bool plan_promotions(const struct partition *partition,
     return has_candidates;
 }
 
-/* Return true if our own log is unfit to serve as a replica. */
-static bool local_log_has_failed(const struct log *log) {
-    if (log->io_error != 0 || log->is_corrupt)
-        return true;
-    if (log->is_indexed && log_is_partial_copy(log))
-        return true;
-
-    /* A slow disk blocks writes only if they wait for syncs. */
-    if (!node->sync_always)
-        return false;
-    return node->now < node->disk.slow_until ||
-           (log->has_job && log_sync_is_overdue(log));
-}
-
-/* Return true if a replica would block writes, rather than just slow them. */
-static bool replica_has_failed(struct partition *partition, unsigned slot) {
-    if (slot == node->my_slot)
-        return local_log_has_failed(&partition->log);
-    if (peer_is_unreachable(slot))
-        return true;
-
-    /* Only a working leader can tell that a follower is stalled. If our own log
-     * is corrupt, the fault may well be ours. */
-    const struct progress *progress =
-        leader_find_progress(&partition->leader, slot);
-    if (progress == NULL || !partition_has_joined_epoch(partition) ||
-        partition->log.is_corrupt)
-        return false;
-    return node->now > progress->stalled_since + FOLLOWER_STALL_MS;
-}
-
-/* Return true if a failed replica may be evicted, given how many are
- * healthy. */
-static bool replica_can_be_evicted(unsigned slot, unsigned healthy_count) {
-    if (healthy_count >= cluster_majority())
-        return true;
-
-    /* An operator's ?force overrides the majority. If we are the node that is
-     * being removed, we still wait for one healthy replica to take over. */
+/* Return true if an operator's ?force overrides the majority for a replica. If
+ * that replica is this node, we still wait for another one that works. */
+static bool replica_is_forced_out(struct partition *partition,
+                                  const struct replica_set *set,
+                                  unsigned slot) {
     if (node->view->members[slot].status != MEMBER_FORCED)
         return false;
-    return slot != node->my_slot || healthy_count > 0;
+    if (replica_health(partition, slot) != HEALTH_FAILED)
+        return false;
+    if (slot != node->my_slot)
+        return true;
+    for (unsigned rank = 0; rank < set->count; rank++)
+        if (replica_health(partition, set->slots[rank]) != HEALTH_FAILED)
+            return true;
+    return false;
 }
 
-/* Step 2. Remove the failed replicas that we are entitled to remove. */
+/* Step 2. Remove the dispensable replicas that we are entitled to remove. */
 static void plan_evictions(struct partition *partition,
                            struct replica_set *next) {
+    const struct replica_set candidates = *next;
     bool is_manager = partition_is_managed_here(partition);
-    unsigned healthy_count = 0;
-    uint8_t kept = 0;
+    unsigned forced_count = 0;
 
-    for (unsigned rank = 0; rank < next->count; rank++)
-        if (!replica_has_failed(partition, next->slots[rank]))
-            healthy_count++;
-    for (unsigned rank = 0; rank < next->count; rank++) {
-        uint8_t slot = next->slots[rank];
+    next->count = 0;
+    for (unsigned rank = 0; rank < candidates.count; rank++) {
+        uint8_t slot = candidates.slots[rank];
         bool is_ours_to_decide = is_manager || slot == node->my_slot;
 
-        if (is_ours_to_decide && replica_has_failed(partition, slot) &&
-            replica_can_be_evicted(slot, healthy_count)) {
-            /* Rule 6: only an operator can override the majority. */
-            assert(healthy_count >= cluster_majority() ||
-                   node->view->members[slot].status == MEMBER_FORCED);
+        if (is_ours_to_decide &&
+            replica_is_dispensable(partition, &candidates, slot))
+            continue;
+        if (is_ours_to_decide &&
+            replica_is_forced_out(partition, &candidates, slot)) {
+            forced_count++;
             continue;
         }
-        next->slots[kept++] = slot;
+        next->slots[next->count++] = slot;
     }
-    next->count = kept;
+    /* Rule 6: only an operator can override the majority. */
+    assert(next->count + forced_count >=
+           min(candidates.count, cluster_majority()));
 }
 
 /* Return true if a replica should move to the back, so that learners get a live
@@ -5644,6 +5765,7 @@ static bool plan_next_view(void) {
 enum view_change {
     CHANGE_PROMOTED,
     CHANGE_EVICTED_UNREACHABLE,
+    CHANGE_EVICTED_SLOW,
     CHANGE_EVICTED_FAILED,
     CHANGE_DROPPED,
     CHANGE_LEADS_AFTER_FAILURE,
@@ -5657,6 +5779,7 @@ static const struct {
 } view_change_table[] = {
     [CHANGE_PROMOTED] = {"promoted in", "caught up"},
     [CHANGE_EVICTED_UNREACHABLE] = {"evicted from", "unreachable"},
+    [CHANGE_EVICTED_SLOW] = {"evicted from", "slow"},
     [CHANGE_EVICTED_FAILED] = {"evicted from", "failed or stalled"},
     [CHANGE_DROPPED] = {"removed from", "assigned elsewhere"},
     [CHANGE_LEADS_AFTER_FAILURE] = {"now leads", "failover"},
@@ -5667,8 +5790,10 @@ static const struct {
 static enum view_change removal_reason(unsigned partition_id, unsigned slot) {
     if (peer_is_unreachable(slot))
         return CHANGE_EVICTED_UNREACHABLE;
-    return ring_assigns(partition_id, slot) ? CHANGE_EVICTED_FAILED
-                                            : CHANGE_DROPPED;
+    if (!ring_assigns(partition_id, slot))
+        return CHANGE_DROPPED;
+    return node_health(slot) == HEALTH_SLOW ? CHANGE_EVICTED_SLOW
+                                            : CHANGE_EVICTED_FAILED;
 }
 
 static enum view_change leader_change_reason(unsigned partition_id,
@@ -5846,13 +5971,14 @@ static void peer_reset(unsigned slot, const struct view *old) {
             max(node->untracked_leases_until, peer->lease_granted_until);
 
     /* Keep this across a restart, so that the node's return gets logged. */
-    bool was_unreachable =
-        peer->was_unreachable && old != NULL &&
-        old->members[slot].directory_id == member->directory_id;
+    bool is_restart = old != NULL && member_exists(member) &&
+                      old->members[slot].directory_id == member->directory_id;
+    enum health announced_health =
+        is_restart ? peer->announced_health : HEALTH_GOOD;
 
     *peer = (struct peer){.endpoint.port = member->peer_port,
-                          .was_unreachable = was_unreachable,
-                          .last_heard_at = node->now,
+                          .announced_health = announced_health,
+                          .last_heard_runtime = node->runtime,
                           .data_link_seen_at = node->now};
     memcpy(peer->endpoint.host, member->host, sizeof member->host);
 }
@@ -6144,7 +6270,7 @@ static void etcd_start_call(struct etcd *etcd, const struct view *proposal) {
     buf_free(&body);
     conn_schedule(etcd->conn);
     etcd->is_calling = true;
-    etcd->call_started_at = node->now;
+    etcd->call_started_runtime = node->runtime;
 }
 
 /* Return the view in a response, or NULL if it contains none. */
@@ -6212,7 +6338,8 @@ static bool etcd_call_has_expired(const struct etcd *etcd) {
         !etcd->is_swap && etcd->servers[etcd->current].problem != ETCD_OK;
     uint64_t timeout = is_probe ? ETCD_PROBE_TIMEOUT_MS : ETCD_TIMEOUT_MS;
 
-    return etcd->conn == NULL || node->now > etcd->call_started_at + timeout;
+    return etcd->conn == NULL ||
+           node->runtime > etcd->call_started_runtime + timeout;
 }
 
 /* Plan the next view, and propose it or poll as needed. This runs on every
@@ -6536,7 +6663,7 @@ partition_is_transferring_leadership(const struct partition *partition) {
 
     if (!etcd->is_calling || etcd->problem != ETCD_OK)
         return false;
-    if (node->now >= etcd->call_started_at + TRANSFER_PAUSE_MS)
+    if (node->runtime >= etcd->call_started_runtime + TRANSFER_PAUSE_MS)
         return false;
     return node->planner.proposal->replica_sets[partition->id].slots[0] !=
            node->my_slot;
@@ -7522,27 +7649,41 @@ static void render_etcd_problems(struct buf *out) {
     }
 }
 
+static void render_node_problem(struct buf *out, unsigned slot) {
+    const char *name = member_name(slot);
+    const char *disk_problem = node->peers[slot].report.disk_problem;
+
+    switch (node_health(slot)) {
+    case HEALTH_FAILED:
+        buf_printf(
+            out,
+            "degraded: node %s is unreachable; start it or check the network\n",
+            name);
+        return;
+    case HEALTH_SLOW:
+        buf_printf(out,
+                   "degraded: node %s is slow, and is used as a replica only "
+                   "if needed; check its CPU, disk and network\n",
+                   name);
+        break;
+    case HEALTH_GOOD:
+        break;
+    }
+    if (disk_problem[0] != '\0')
+        buf_printf(out,
+                   "degraded: the disk of node %s %s (see \"Operations\" in "
+                   "the README)\n",
+                   name, disk_problem);
+}
+
 /* List the problems anywhere in the cluster that do not stop us from
  * serving. */
 static void render_ready(struct buf *out) {
     buf_add_text(out, "ready\n");
     render_etcd_problems(out);
-    for (unsigned slot = 0; slot < NODES_MAX; slot++) {
-        const char *disk_problem = node->peers[slot].report.disk_problem;
-
-        if (!member_exists(&node->view->members[slot]))
-            continue;
-        if (peer_is_unreachable(slot))
-            buf_printf(out,
-                       "degraded: node %s is unreachable; start it or check "
-                       "the network\n",
-                       member_name(slot));
-        else if (disk_problem[0] != '\0')
-            buf_printf(out,
-                       "degraded: the disk of node %s %s (see \"Operations\" "
-                       "in the README)\n",
-                       member_name(slot), disk_problem);
-    }
+    for (unsigned slot = 0; slot < NODES_MAX; slot++)
+        if (member_exists(&node->view->members[slot]))
+            render_node_problem(out, slot);
 }
 
 /* Return a member's status as clients see it. */
@@ -7556,6 +7697,9 @@ static const char *member_public_status(unsigned slot) {
 }
 
 static void render_member_status(struct buf *out, unsigned slot) {
+    static const char *const health_names[] = {[HEALTH_FAILED] = "failed",
+                                               [HEALTH_SLOW] = "slow",
+                                               [HEALTH_GOOD] = "good"};
     const struct member *member = &node->view->members[slot];
     const struct node_report *report = &node->peers[slot].report;
     unsigned replica_count = 0, leader_count = 0;
@@ -7571,12 +7715,13 @@ static void render_member_status(struct buf *out, unsigned slot) {
     buf_printf(out,
                "{\"name\":\"%s\",\"host\":\"%s:%u\",\"peer\":\"%s:%u\","
                "\"zone\":\"%s\",\"status\":\"%s\",\"alive\":%s,"
-               "\"partitions\":%u,\"leads\":%u,"
+               "\"health\":\"%s\",\"partitions\":%u,\"leads\":%u,"
                "\"keys\":%" PRIu64 ",\"bytes\":%" PRIu64 "}",
                member->name, member->host, member->port, member->host,
                member->peer_port, member->zone, member_public_status(slot),
-               peer_is_unreachable(slot) ? "false" : "true", replica_count,
-               leader_count, report->keys, report->bytes);
+               peer_is_unreachable(slot) ? "false" : "true",
+               health_names[node_health(slot)], replica_count, leader_count,
+               report->keys, report->bytes);
 }
 
 static void render_member_address(struct buf *out, unsigned slot) {
@@ -7655,11 +7800,47 @@ static void render_replicas(struct buf *out, struct slice key) {
     buf_add_text(out, "]\n");
 }
 
+static unsigned partition_count_reachable(const struct partition *partition) {
+    unsigned count = 0;
+
+    for (unsigned rank = 0; rank < partition->replicas->count; rank++)
+        if (!peer_is_unreachable(partition->replicas->slots[rank]))
+            count++;
+    return count;
+}
+
 static void render_gauge(struct buf *out, const char *name, double value,
                          const char *help) {
     buf_printf(out, "# HELP estoraje_%s %s\n", name, help);
     buf_printf(out, "# TYPE estoraje_%s gauge\n", name);
     buf_printf(out, "estoraje_%s %.15g\n", name, value);
+}
+
+/* Render what is wrong with the cluster, as far as this node can tell. */
+static void render_cluster_gauges(struct buf *out) {
+    unsigned unreachable = 0, under_replicated = 0, unavailable = 0;
+    bool is_member = node->my_slot != NO_SLOT;
+
+    for (unsigned slot = 0; is_member && slot < NODES_MAX; slot++)
+        if (slot_is_peer(slot) && peer_is_unreachable(slot))
+            unreachable++;
+    for (unsigned i = 0; is_member && i < node->partition_count; i++) {
+        const struct partition *partition = &node->partitions[i];
+        unsigned reachable = partition_count_reachable(partition);
+        bool is_inactive =
+            partition_is_replica(partition) && !partition_is_active(partition);
+
+        if (reachable < node->ring.replica_count)
+            under_replicated++;
+        if (reachable < partition->replicas->count || is_inactive)
+            unavailable++;
+    }
+    render_gauge(out, "unreachable_nodes", unreachable,
+                 "Number of members that this node cannot reach.");
+    render_gauge(out, "under_replicated_partitions", under_replicated,
+                 "Number of partitions with too few reachable replicas.");
+    render_gauge(out, "unavailable_partitions", unavailable,
+                 "Number of partitions that cannot serve requests.");
 }
 
 /* Render the metrics in Prometheus's text format. */
@@ -7671,6 +7852,7 @@ static void render_metrics(struct buf *out) {
                  "Number of keys stored on this node.");
     render_gauge(out, "bytes", (double)report->bytes,
                  "Total size of the live records on this node.");
+    render_cluster_gauges(out);
     render_gauge(out, "etcd_up", node->etcd.problem == ETCD_OK,
                  "1 if etcd is available or this node is standalone.");
     render_gauge(out, "disk_full", node->disk.is_full,
@@ -7777,6 +7959,18 @@ static unsigned node_find_missing_replica(void) {
     return NO_SLOT;
 }
 
+/* Return true if we cannot reach a majority of any partition's replicas. */
+static bool node_is_isolated(void) {
+    for (unsigned i = 0; i < node->partition_count; i++) {
+        const struct partition *partition = &node->partitions[i];
+
+        if (2 * partition_count_reachable(partition) >
+            partition->replicas->count)
+            return false;
+    }
+    return true;
+}
+
 /* Check that this node meets a requirement. Set *detail if the error has
  * one. */
 static enum error node_check_requirement(enum requirement requirement,
@@ -7789,12 +7983,14 @@ static enum error node_check_requirement(enum requirement requirement,
         return ERR_NOT_A_MEMBER;
     if (requirement == NEEDS_MEMBERSHIP)
         return ERR_NONE;
-    if (node->has_been_ready)
-        return node_is_stopping() ? ERR_STOPPING : ERR_NONE;
+    if (node_is_stopping())
+        return ERR_STOPPING;
+    if (node->has_been_ready && !node_is_isolated())
+        return ERR_NONE;
 
     unsigned missing_slot = node_find_missing_replica();
     if (missing_slot == NO_SLOT)
-        return ERR_CATCHING_UP;
+        return node->has_been_ready ? ERR_ISOLATED : ERR_CATCHING_UP;
     *detail = member_name(missing_slot);
     return ERR_REPLICA_UNREACHABLE;
 }
@@ -9192,14 +9388,14 @@ static void node_start(char **argv) {
  * blocks.
  */
 
-#define TICK_MS            20
-#define FAST_TICK_MS       2
-#define HOUSEKEEPING_MS    1000
-#define CLIENT_BUDGET_MS   20   /* For clients, in each of steps 2 and 6. */
-#define PAUSE_THRESHOLD_MS 500  /* See loop_excuse_peers(). */
-#define COLD_AFTER_MS      1000 /* See loop_poll(). */
-#define COLD_POLL_MS       5
-#define ACCEPT_BATCH       64
+#define TICK_MS             20
+#define FAST_TICK_MS        2
+#define HOUSEKEEPING_MS     1000
+#define CLIENT_BUDGET_MS    20   /* For clients, in each of steps 2 and 6. */
+#define RUNTIME_STEP_MAX_MS 100  /* The most that one iteration counts. */
+#define COLD_AFTER_MS       1000 /* See loop_poll(). */
+#define COLD_POLL_MS        5
+#define ACCEPT_BATCH        64
 
 #define LINK_TIMEOUT_MS     2000 /* TCP would keep trying for minutes. */
 #define RESOLVE_AGAIN_MS    2000 /* An unreachable peer may have moved. */
@@ -9547,7 +9743,7 @@ static void conns_check_timeouts(struct loop *loop) {
         if (conn->kind == CONN_CLIENT)
             client_check_timeouts(conn);
         if (conn_is_link(conn) &&
-            node->now > conn->last_received_at + LINK_TIMEOUT_MS)
+            node->runtime > conn->last_received_runtime + LINK_TIMEOUT_MS)
             conn_close(conn);
 
         /* Update its events, in case a listener can accept connections
@@ -9590,7 +9786,8 @@ static void loop_housekeeping(struct loop *loop) {
     sidecar_ensure_running(&node->sidecar);
     conns_check_timeouts(loop);
     for (unsigned slot = 0; slot < NODES_MAX; slot++)
-        if (node->now > node->peers[slot].last_heard_at + RESOLVE_AGAIN_MS)
+        if (node->runtime >
+            node->peers[slot].last_heard_runtime + RESOLVE_AGAIN_MS)
             node->peers[slot].endpoint.address_len = 0;
     logs_housekeeping(loop);
 
@@ -9607,12 +9804,7 @@ static void peers_tick(void) {
         if (!slot_is_peer(slot))
             continue;
         peer_maintain_links(slot);
-        peer_announce_reachability(slot);
-
-        /* While another replica is down, the cluster needs us for a majority,
-         * so we stop avoiding promotion even if our disk is slow. */
-        if (peer_is_unreachable(slot) && view_has_replicas_on(node->view, slot))
-            node->disk.slow_until = 0;
+        peer_announce_health(slot);
     }
 }
 
@@ -9672,31 +9864,10 @@ static void loop_tick(struct loop *loop) {
         compaction_start_next(&node->compaction);
         report_refresh();
         heartbeats_send();
+        learners_repeat_acks();
     }
     partitions_tick();
     node_announce_ready();
-}
-
-/* This process was paused or starved of CPU time. Restart the timeouts, so that
- * we do not blame our peers or our disk for that. */
-static void loop_excuse_peers(struct loop *loop, uint64_t pause_ms) {
-    for (unsigned slot = 0; slot < NODES_MAX; slot++) {
-        struct peer *peer = &node->peers[slot];
-
-        /* We restart a peer's timeout only once between two of its replies.
-         * Otherwise a node that pauses all the time would never notice a
-         * failure. */
-        if (peer->last_heard_at != peer->excused_at) {
-            peer->last_heard_at = node->now;
-            peer->excused_at = node->now;
-        }
-    }
-    for (unsigned i = 0; i < loop->conn_count; i++)
-        loop->conns[i]->last_received_at = node->now;
-    if (pause_ms <= SLOW_SYNC_MS)
-        return;
-    for (unsigned i = 0; i < node->partition_count; i++)
-        node->partitions[i].log.job_started_at = node->now;
 }
 
 /* ---- One iteration. */
@@ -9724,18 +9895,15 @@ static void loop_iterate(struct loop *loop) {
     bool is_hurried = loop->wants_fast_tick || !node->has_been_ready;
     int tick_ms = is_hurried ? FAST_TICK_MS : TICK_MS;
     int ready_count = loop_poll(loop, loop->has_more_work ? 0 : tick_ms);
-    uint64_t started_at = now_ms();
+    uint64_t elapsed_ms = now_ms() - node->now;
 
+    node->now += elapsed_ms;
+    node->runtime += min(elapsed_ms, RUNTIME_STEP_MAX_MS);
     loop->has_more_work = false;
-    loop_read(loop, ready_count);
 
-    /* Time advances only after reading, so that no peer times out while its
-     * heartbeat reply is waiting in our socket. */
-    uint64_t previous_now = node->now;
-    node->now = now_ms();
-    uint64_t elapsed_ms = node->now - previous_now;
-    if (elapsed_ms > PAUSE_THRESHOLD_MS)
-        loop_excuse_peers(loop, elapsed_ms);
+    /* We read before we run the timers, so that no peer times out while its
+ * heartbeat reply is waiting in our socket. */
+    loop_read(loop, ready_count);
     if (node->now >= loop->last_tick_at + (uint64_t)tick_ms)
         loop_tick(loop);
 
@@ -9757,7 +9925,7 @@ static void loop_iterate(struct loop *loop) {
     if (memchr(loop->is_partition_scheduled, true, node->partition_count) !=
         NULL)
         loop->has_more_work = true;
-    stats_record_iteration(&node->stats, now_ms() - started_at);
+    stats_record_iteration(&node->stats, now_ms() - node->now);
 }
 
 /* ---- Shutdown.

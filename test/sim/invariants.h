@@ -223,7 +223,8 @@ static const char *host_divergence(const struct host *host) {
         bool is_peer =
             slot != n->my_slot && member_exists(&n->view->members[slot]);
 
-        if (is_peer && n->now > n->peers[slot].last_heard_at + 2 * HEARTBEAT_MS)
+        if (is_peer &&
+            n->runtime > n->peers[slot].last_heard_runtime + 2 * HEARTBEAT_MS)
             return "a node is missing heartbeats";
     }
     for (unsigned id = 0; id < n->partition_count; id++) {

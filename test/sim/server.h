@@ -8,7 +8,7 @@
 #define COMPACT_MIN_BYTES 1000
 #define CHUNK_SIZE        1000
 #define UPLOAD_GRACE_MS   500
-#define SLOW_DISK_MS      50
+#define PENALTY_STEP_MS   1000
 
 #define abort()                        sys_exit(-1)
 #define accept(fd, address, size)      sys_accept(fd)
