@@ -284,6 +284,7 @@ struct progress {
     uint64_t catch_up_version; /* Our last version when streaming began. */
     uint64_t next_offset;      /* The next record to stream, in our file. */
     uint64_t match_version;    /* It has acknowledged everything up to here. */
+    uint64_t synced_version;   /* It has synced everything up to here. */
     bool is_caught_up;         /* It has had every committed record. */
     uint64_t progress_runtime; /* When it last advanced or owed nothing. */
 };
@@ -319,6 +320,7 @@ struct partition {
     /* This process has established that the log contains every committed
      * record, so the log may be copied to learners. */
     bool is_log_verified;
+    bool has_been_active; /* At any time since this process started. */
 
     /* We tell the age of a record by sampling the log's last version every
      * UPLOAD_GRACE_MS. Records up to old_version, the earlier of the two
@@ -328,6 +330,8 @@ struct partition {
     /* The remaining fields are reset for every epoch. */
     enum partition_state state;
     uint64_t state_since;
+    uint64_t durable_version;      /* Committed and synced on all replicas. */
+    uint64_t sync_request_version; /* A replica wants this to be durable. */
     struct leader leader;
     struct follower follower;
 };
@@ -2141,9 +2145,15 @@ static void log_start_truncate(struct log *log, uint64_t version) {
                       .new_size = end.offset};
     if (!log_submit_job(log, job))
         return;
-    server_log("info",
-               "truncating records that the leader does not have: partition=%u "
+
+    /* After a restart, we do not know what was committed. */
+    bool may_be_committed =
+        log->commit_version == 0 || log->commit_version > end.version;
+    server_log(may_be_committed ? "warning" : "info",
+               "truncating %s that the leader does not have: partition=%u "
                "from=" VERSION_FORMAT " to=" VERSION_FORMAT " bytes=%" PRIu64,
+               may_be_committed ? "possibly acknowledged records"
+                                : "uncommitted records",
                log->partition_id, VERSION_ARGS(log->last_version),
                VERSION_ARGS(end.version), log->size - end.offset);
     log->generation = ++node->last_log_generation;
@@ -3204,10 +3214,10 @@ struct message {
             uint64_t version, compaction_horizon;
         } truncate;
         struct {
-            uint64_t match_version, synced_version;
+            uint64_t match_version, synced_version, sync_request_version;
         } ack;
         struct {
-            uint64_t version;
+            uint64_t version, durable_version, sync_request_version;
         } commit;
         struct {
             uint64_t request_id;
@@ -4191,7 +4201,7 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *     the client gets 504 or loses its connection. The write takes effect if a
  *     replica of the next active epoch has it, which may be hours later.
  *   - Without -sync always, a power failure on several replicas at once can
- *     lose the most recent commits.
+ *     lose the commits since their last sync.
  *   - Reads may be stale for up to a second if clock rates differ by more than
  *     10%, or if a firewall rejects connections to a live node, which we then
  *     believe to have exited.
@@ -4253,6 +4263,8 @@ static void partition_set_state(struct partition *partition,
 
     partition->state = state;
     partition->state_since = node->now;
+    if (state == PARTITION_ACTIVE)
+        partition->has_been_active = true;
     if (node->flags.debug)
         server_log("debug",
                    "partition %u is %s: epoch=%" PRIu64
@@ -4289,6 +4301,19 @@ static void follower_restart(struct follower *follower, uint64_t retry_at) {
     follower->state = FOLLOWER_IDLE;
     follower->link = NULL;
     follower->next_fetch_at = retry_at;
+}
+
+/* Ask all replicas to sync up to `version` now, instead of within a second. The
+ * request reaches the leader with the next ACK, and the followers with the next
+ * COMMIT. */
+static void partition_request_sync(struct partition *partition,
+                                   uint64_t version) {
+    if (version <= partition->sync_request_version)
+        return;
+    partition->sync_request_version = version;
+    partition->follower.has_acked = false;
+    partition->leader.is_commit_announced = false;
+    partition_schedule(partition);
 }
 
 /* ---- Which nodes are fit to be replicas. */
@@ -4449,6 +4474,7 @@ static void follower_send_ack(struct partition *partition) {
     struct message message = partition_message(partition, MESSAGE_ACK);
     message.ack.match_version = match_version;
     message.ack.synced_version = synced_version;
+    message.ack.sync_request_version = partition->sync_request_version;
     message_send(follower->link, &message);
 }
 
@@ -4468,6 +4494,8 @@ static void handle_ack(struct conn *link, const struct message *message) {
     if (message->ack.match_version > progress->match_version)
         progress->progress_runtime = node->runtime;
     progress->match_version = message->ack.match_version;
+    progress->synced_version = message->ack.synced_version;
+    partition_request_sync(partition, message->ack.sync_request_version);
 
     /* Commits must not start waiting for a learner that we would not keep. */
     if (progress->is_learner &&
@@ -4481,7 +4509,7 @@ static void handle_ack(struct conn *link, const struct message *message) {
                                     ? log->commit_version
                                     : log->last_version;
     if (progress->match_version >= required_version &&
-        message->ack.synced_version >= progress->catch_up_version)
+        progress->synced_version >= progress->catch_up_version)
         progress->is_caught_up = true;
 }
 
@@ -4501,12 +4529,36 @@ static uint64_t leader_replicated_version(const struct partition *partition) {
     return version;
 }
 
+/* Return the highest committed version that would survive a power failure on
+ * every replica. Only compaction needs this. We leave out a node whose sync is
+ * overdue, because one stuck disk must not make the others fill up. */
+static uint64_t leader_durable_version(const struct partition *partition) {
+    const struct leader *leader = &partition->leader;
+    uint64_t version = partition->log.commit_version;
+
+    for (unsigned i = 0; i < leader->follower_count; i++) {
+        const struct progress *progress = &leader->followers[i];
+
+        if (leader_must_wait_for(progress) &&
+            !node->peers[progress->slot].report.is_sync_overdue)
+            version = min(version, progress->synced_version);
+    }
+    /* Our own log matters only to followers, since we sync our compacted
+     * copy. */
+    if (partition->replicas->count > 1 &&
+        !node->peers[node->my_slot].report.is_sync_overdue)
+        version = min(version, partition->log.synced_version);
+    return version;
+}
+
 /* Send COMMIT to the replicas. Learners serve no reads and do not need it. */
 static void leader_announce_commit(struct partition *partition) {
     struct leader *leader = &partition->leader;
     struct message message = partition_message(partition, MESSAGE_COMMIT);
 
     message.commit.version = partition->log.commit_version;
+    message.commit.durable_version = partition->durable_version;
+    message.commit.sync_request_version = partition->sync_request_version;
     for (unsigned i = 0; i < leader->follower_count; i++) {
         const struct progress *progress = &leader->followers[i];
 
@@ -4548,6 +4600,11 @@ static void leader_advance_commit(struct partition *partition) {
         partition->leader.is_commit_announced = false;
         leader_assert_replicated(partition, log->commit_version);
     }
+    uint64_t durable_version = leader_durable_version(partition);
+    if (durable_version > partition->durable_version) {
+        partition->durable_version = durable_version;
+        partition->leader.is_commit_announced = false;
+    }
     if (!partition->leader.is_commit_announced)
         leader_announce_commit(partition);
 }
@@ -4564,6 +4621,8 @@ static void handle_commit(struct partition *partition,
         partition_set_state(partition, PARTITION_ACTIVE);
     partition->is_log_verified = true;
     partition->log.commit_version = message->commit.version;
+    partition->durable_version = message->commit.durable_version;
+    partition_request_sync(partition, message->commit.sync_request_version);
 }
 
 /* Step 5 and rule 3. Return true if this node may respond from its own log.
@@ -4610,6 +4669,8 @@ static void partition_begin_epoch(struct partition *partition) {
 
     partition->leader = (struct leader){0};
     partition->follower = (struct follower){0};
+    partition->durable_version = 0;
+    partition->sync_request_version = 0;
     partition_set_state(partition, PARTITION_WAITING);
     if (!partition_is_leader(partition))
         return;
@@ -5021,7 +5082,10 @@ static void partition_step(struct partition *partition) {
     bool is_learner_sync_due =
         !is_replica &&
         node->runtime > log->job_started_runtime + LEARNER_SYNC_MS;
-    if (node->sync_always || is_learner_sync_due)
+    bool is_sync_requested =
+        partition->replicas->count > 1 &&
+        log->synced_version < partition->sync_request_version;
+    if (node->sync_always || is_learner_sync_due || is_sync_requested)
         log_start_sync(log);
 }
 
@@ -5081,14 +5145,16 @@ static void partition_forget_link(struct partition *partition,
  *      event loop (compaction_copy_batch()).
  *   3. On reaching the end of the log, record its last version as the copy's
  *      horizon. From then on, copy every new record.
- *   4. Once the copy is durable and the horizon is committed, rename the copy
- *      over the log (compaction_install()).
+ *   4. Once the copy is durable, and the horizon is durable on every replica,
+ *      rename the copy over the log (compaction_install()).
  *
  * Compaction drops overwritten records. It also drops tombstones, since a key
  * without a record is absent anyway. The log therefore loses its history up to
  * the horizon, and a follower that needs that history gets a full resync (rule
- * 7). This is rare, because the leader does not compact while a follower is
- * behind.
+ * 7). A resync starts by discarding the follower's log, so it must be rare.
+ * That is why the leader does not compact while a follower is behind, and why
+ * step 4 waits for the other replicas' disks. Otherwise a power failure could
+ * put all of them behind our horizon, leaving our log as the only copy.
  */
 
 #define COMPACT_EAGER_MIN_BYTES (4 * KIB) /* For an idle log or a full disk. */
@@ -5102,9 +5168,16 @@ static bool uploads_need_record(const struct log *log,
                                 const struct record *record,
                                 const struct index_entry *copied);
 
+static bool disk_is_nearly_full(void) {
+    const struct disk_state *disk = &node->disk;
+
+    return disk->is_full ||
+           disk->free_bytes < 2 * disk->headroom_bytes + NEARLY_FULL_MARGIN;
+}
+
 /* Return true if compacting now would not force a follower into a full resync.
- * We do not wait for a learner whose disk is full, because the compacted log
- * may be small enough to fit there. */
+ * We do sacrifice a learner's progress if our disk or the learner's is running
+ * out of space. A slow learner could otherwise block compaction for hours. */
 static bool partition_can_compact(const struct partition *partition) {
     const struct leader *leader = &partition->leader;
 
@@ -5112,11 +5185,12 @@ static bool partition_can_compact(const struct partition *partition) {
         return partition_is_active(partition);
     for (unsigned i = 0; i < leader->follower_count; i++) {
         const struct progress *progress = &leader->followers[i];
-        bool is_disk_full = node->peers[progress->slot].report.is_disk_full;
+        bool is_space_short = disk_is_nearly_full() ||
+                              node->peers[progress->slot].report.is_disk_full;
         bool has_backlog = progress->state == PROGRESS_STREAMING &&
                            progress->next_offset != partition->log.size;
 
-        if (has_backlog && (leader_must_wait_for(progress) || !is_disk_full))
+        if (has_backlog && (leader_must_wait_for(progress) || !is_space_short))
             return false;
     }
     /* Holding every lease proves that every replica is reachable. */
@@ -5127,16 +5201,12 @@ static bool partition_can_compact(const struct partition *partition) {
  * means as much garbage as live data. On a nearly full disk, an eighth as much
  * will do. */
 static bool partition_needs_compaction(const struct partition *partition) {
-    const struct disk_state *disk = &node->disk;
     const struct log *log = &partition->log;
     uint64_t live_bytes = log->index.live_bytes;
     uint64_t garbage_bytes = log->size - live_bytes;
     bool is_idle = partition->old_version == log->last_version;
-    bool is_space_short =
-        disk->is_full ||
-        disk->free_bytes < 2 * disk->headroom_bytes + NEARLY_FULL_MARGIN;
 
-    if (is_space_short)
+    if (disk_is_nearly_full())
         return garbage_bytes >= live_bytes / 8 + COMPACT_EAGER_MIN_BYTES;
     if (is_idle)
         return garbage_bytes >= live_bytes + COMPACT_EAGER_MIN_BYTES;
@@ -5237,33 +5307,39 @@ static bool compaction_copy_batch(struct compaction *compaction,
 }
 
 /* Return true if the copy may replace the log. Everything up to the horizon
- * must be committed, since we could not truncate it later, and the copy must be
- * at least as durable as the log. */
+ * must be committed, since we could not truncate it later, and durable on the
+ * other replicas. The copy must be at least as durable as the log. */
 static bool compaction_can_install(const struct compaction *compaction) {
-    const struct log *log = &compaction->partition->log;
+    const struct partition *partition = compaction->partition;
+    const struct log *log = &partition->log;
     const struct log *copy = &compaction->copy;
 
     return log->commit_version >= copy->compaction_horizon &&
+           partition->durable_version >= copy->compaction_horizon &&
            copy->synced_version >= copy->compaction_horizon &&
            copy->synced_version >= log->synced_version;
 }
 
 /* Point the leader's streams at a new log file. A follower that has been sent
  * everything continues at the end of the new file. We do not know where any
- * other follower should continue, so it repeats the handshake. */
-static void leader_move_streams(struct leader *leader, uint64_t old_size,
+ * other follower should continue, so we make it send FETCH again. */
+static void leader_move_streams(struct partition *partition,
                                 uint64_t new_size) {
+    struct leader *leader = &partition->leader;
+    struct message retry = partition_message(partition, MESSAGE_RETRY);
+
     for (unsigned i = 0; i < leader->follower_count; i++) {
         struct progress *progress = &leader->followers[i];
 
         if (progress->state != PROGRESS_STREAMING)
             continue;
-        if (progress->next_offset == old_size) {
+        if (progress->next_offset == partition->log.size) {
             progress->next_offset = new_size;
-        } else {
-            progress->state = PROGRESS_HANDSHAKE;
-            progress->fetch_version = progress->catch_up_version;
+            continue;
         }
+        message_send(progress->link, &retry);
+        progress->state = PROGRESS_IDLE;
+        progress->link = NULL;
     }
 }
 
@@ -5288,7 +5364,7 @@ static void compaction_install(struct compaction *compaction) {
     copy->is_name_unsynced = true;
     copy->synced_version = min(copy->synced_version, log->synced_version);
 
-    leader_move_streams(&partition->leader, log->size, copy->size);
+    leader_move_streams(partition, copy->size);
     log_close(log);
     *log = *copy;
     *copy = (struct log){.fd = -1};
@@ -5337,6 +5413,7 @@ static void compaction_step(struct compaction *compaction, int max_records) {
         copy->io_error = log_write_header(copy);
     }
     if (!compaction_can_install(compaction)) {
+        partition_request_sync(compaction->partition, copy->compaction_horizon);
         log_start_sync(copy);
         return;
     }
@@ -5380,10 +5457,11 @@ static void compaction_step(struct compaction *compaction, int max_records) {
  * and the same four steps move the partitions to them.
  */
 
-#define PROMOTE_BATCH_MS   200  /* Lets one view promote many learners. */
-#define DEMOTE_DELAY_MS    1000 /* See replica_needs_demotion(). */
-#define REBALANCE_DELAY_MS 500  /* The quiet time before we follow the ring. */
-#define TAKEOVER_DELAY_MS  2000 /* See plan_orphan_takeover(). */
+#define PROMOTE_BATCH_MS   200   /* Lets one view promote many learners. */
+#define BOOT_GRACE_MS      10000 /* See plan_evictions(). */
+#define DEMOTE_DELAY_MS    1000  /* See replica_needs_demotion(). */
+#define REBALANCE_DELAY_MS 500   /* The quiet time before we follow the ring. */
+#define TAKEOVER_DELAY_MS  2000  /* See plan_orphan_takeover(). */
 #define COUNTER_LIMIT      (UINT32_MAX / 2) /* Records before a new epoch. */
 #define FIRST_VIEW_RANGE   4096             /* See plan_first_view(). */
 
@@ -5462,6 +5540,11 @@ static void plan_evictions(struct partition *partition,
     bool is_manager = partition_is_managed_here(partition);
     unsigned forced_count = 0;
 
+    /* If the whole cluster has lost power, a replica that is still booting may
+     * be only one that has the latest writes. Give it some time. */
+    if (!partition->has_been_active &&
+        node->now < node->member_since + BOOT_GRACE_MS)
+        return;
     next->count = 0;
     for (unsigned rank = 0; rank < candidates.count; rank++) {
         uint8_t slot = candidates.slots[rank];
