@@ -119,7 +119,7 @@
 #ifndef CHUNK_SIZE
 #define CHUNK_SIZE        (256 * KIB) /* Larger values are split into chunks. */
 #define COMPACT_MIN_BYTES MIB         /* Less garbage is normally ignored. */
-#define UPLOAD_GRACE_MS   50000       /* Unused chunks are kept this long. */
+#define UPLOAD_GRACE_MS   60000       /* Unused chunks are kept this long. */
 #define PENALTY_STEP_MS   10000       /* See peer_penalize(). */
 #endif
 
@@ -175,7 +175,8 @@ enum record_kind {
     RECORD_VALUE,
     RECORD_TOMBSTONE,
     RECORD_MANIFEST, /* Names the chunks that make up a large value. */
-    RECORD_CHUNK
+    RECORD_CHUNK,
+    RECORD_DROP /* Deletes all chunks of a large value. */
 };
 
 /* One write. Only one process ever leads a given epoch, so no two records of a
@@ -199,17 +200,18 @@ struct index_entry {
     uint64_t hash;
     uint64_t offset;
     uint32_t hash_extra;
-    uint32_t size : 31; /* The record's size, or 0 if the entry is empty. */
-    uint32_t is_manifest : 1;
+    uint32_t size : 30; /* The record's size, or 0 if the entry is empty. */
+    uint32_t kind : 2;  /* A value, a manifest or a chunk. */
 };
 
 /* The hash table from keys to records; see "Log storage". */
 struct index {
     struct index_entry *entries;
-    uint32_t home_count; /* The number of positions that keys can hash to. */
-    uint32_t capacity;   /* home_count plus the overflow area at the end. */
-    uint32_t count;      /* The number of entries in use. */
-    uint64_t live_bytes; /* The total size of the indexed records. */
+    uint32_t home_count;  /* The number of positions that keys can hash to. */
+    uint32_t capacity;    /* home_count plus the overflow area at the end. */
+    uint32_t count;       /* The number of entries in use. */
+    uint32_t chunk_count; /* How many of them are chunks. */
+    uint64_t live_bytes;  /* The total size of the indexed records. */
 };
 
 /* A point in a log file. All records from `offset` on are newer than `version`,
@@ -218,13 +220,15 @@ struct log_position {
     uint64_t version, offset;
 };
 
-/* The chunks of one large value, which may still be incomplete. */
-struct upload {
-    uint64_t id;
-    uint64_t owner_hash; /* The key whose value this is, or 0 if none. */
-    uint32_t chunk_count;
-    uint32_t chunk_end;         /* All chunk numbers are lower than this. */
-    uint64_t last_used_version; /* The last record that concerned it. */
+/* A set of chunks that no key refers to; see "Large values". */
+struct orphan {
+    uint64_t upload_id;
+    uint64_t orphaned_since;
+    struct orphan *older, *newer;
+};
+
+struct orphan_list {
+    struct orphan *oldest, *newest;
 };
 
 /* A log file and what we keep in memory about it. */
@@ -245,7 +249,8 @@ struct log {
     uint64_t compaction_horizon;
 
     uint64_t synced_version; /* Records up to this version are durable. */
-    bool has_job;            /* A worker is syncing or truncating the file. */
+    uint64_t last_append_at;
+    bool has_job; /* A worker is syncing or truncating the file. */
     uint64_t job_started_runtime;
 
     /* log_reset_index() clears the remaining fields. */
@@ -255,8 +260,7 @@ struct log {
     struct index index;
     struct log_position *sparse_index;
     size_t sparse_count;
-    struct upload *uploads;
-    size_t upload_count;
+    struct orphan_list orphans;
 };
 
 /* ---- Partitions; see "Replication". */
@@ -321,11 +325,6 @@ struct partition {
      * record, so the log may be copied to learners. */
     bool is_log_verified;
     bool has_been_active; /* At any time since this process started. */
-
-    /* We tell the age of a record by sampling the log's last version every
-     * UPLOAD_GRACE_MS. Records up to old_version, the earlier of the two
-     * samples, are past their grace period. */
-    uint64_t recent_version, old_version;
 
     /* The remaining fields are reset for every epoch. */
     enum partition_state state;
@@ -769,7 +768,6 @@ struct loop {
     bool has_more_work;   /* The next poll() must not block. */
     bool wants_fast_tick; /* Something is waiting for the next tick. */
     uint64_t last_tick_at, next_heartbeat_at, next_housekeeping_at;
-    uint64_t versions_sampled_at;
 
     uint64_t stopping_since;  /* 0 unless we are shutting down. */
     unsigned idle_iterations; /* Counted only during shutdown. */
@@ -1380,8 +1378,8 @@ static void error_format(char message[MESSAGE_TEXT_MAX], enum error error,
 #define SPARSE_INDEX_INTERVAL (64 * KIB)
 
 /* This is defined in "Large values". */
-static void uploads_apply(struct log *log, const struct record *record,
-                          struct hash hash, const struct index_entry *previous);
+static void orphans_apply(struct log *log, const struct record *record,
+                          const struct index_entry *previous);
 
 /* ---- Reading and writing files.
  *
@@ -1451,6 +1449,10 @@ static size_t file_read_at(int fd, void *data, size_t len, uint64_t offset) {
 
 /* ---- Records. */
 
+static bool record_is_deletion(const struct record *record) {
+    return record->kind == RECORD_TOMBSTONE || record->kind == RECORD_DROP;
+}
+
 static uint64_t record_checksum(const struct record *record) {
     size_t prefix_len = record->encoded.len - record->value.len;
 
@@ -1495,6 +1497,7 @@ static bool record_has_valid_lengths(const struct record *record) {
     case RECORD_MANIFEST:
         return record->value.len == MANIFEST_SIZE;
     case RECORD_CHUNK:
+    case RECORD_DROP:
         return record->key.len == CHUNK_KEY_SIZE;
     }
     return false;
@@ -1587,7 +1590,10 @@ static bool scan_next(struct scan *scan, enum scan_depth depth,
     size_t size = record->encoded.len;
     if (size > scan->end - scan->offset)
         return false;
-    if (depth == WHOLE_RECORD && !record_decode(scan_peek(scan, size), record))
+
+    /* A manifest's value is needed for indexing, so it is always verified. */
+    bool needs_value = depth == WHOLE_RECORD || record->kind == RECORD_MANIFEST;
+    if (needs_value && !record_decode(scan_peek(scan, size), record))
         return false;
     scan->offset += size;
     return true;
@@ -1612,6 +1618,10 @@ static bool scan_next(struct scan *scan, enum scan_depth depth,
  * serve as the cursor of a listing, even if the table is resized in between. */
 
 #define INDEX_OVERFLOW_MIN 64 /* Positions after the last home position. */
+
+/* The widths of the bit-fields in struct index_entry. */
+#define ENTRY_SIZE_MASK ((1u << 30) - 1)
+#define ENTRY_KIND_MASK 3u
 
 /* Hash a client's key. ring_partition() maps the result to a partition. */
 static struct hash key_hash(struct slice key) {
@@ -1718,13 +1728,14 @@ static void index_insert(struct index *index, struct hash hash,
 
     struct index_entry *entry = &index->entries[position];
     memmove(entry + 1, entry, (gap - position) * sizeof *entry);
-    *entry =
-        (struct index_entry){.hash = hash.primary,
-                             .hash_extra = (uint32_t)hash.extra,
-                             .offset = offset,
-                             .size = record->encoded.len & INT32_MAX,
-                             .is_manifest = record->kind == RECORD_MANIFEST};
+    *entry = (struct index_entry){.hash = hash.primary,
+                                  .hash_extra = (uint32_t)hash.extra,
+                                  .offset = offset,
+                                  .size = record->encoded.len & ENTRY_SIZE_MASK,
+                                  .kind = record->kind & ENTRY_KIND_MASK};
     index->count++;
+    if (record->kind == RECORD_CHUNK)
+        index->chunk_count++;
     index->live_bytes += record->encoded.len;
 }
 
@@ -1733,6 +1744,8 @@ static void index_remove(struct index *index, struct index_entry *entry) {
     uint32_t next = (uint32_t)(entry - index->entries) + 1;
 
     index->count--;
+    if (entry->kind == RECORD_CHUNK)
+        index->chunk_count--;
     index->live_bytes -= entry->size;
     for (; index_is_occupied(index, next); next++) {
         if (index_home(index, index->entries[next].hash) == next)
@@ -1802,15 +1815,19 @@ static void log_init(struct log *log, unsigned partition_id,
 static void log_reset_index(struct log *log) {
     free(log->index.entries);
     free(log->sparse_index);
-    free(log->uploads);
+    while (log->orphans.oldest != NULL) {
+        struct orphan *orphan = log->orphans.oldest;
+
+        log->orphans.oldest = orphan->newer;
+        free(orphan);
+    }
     log->size = LOG_HEADER_SIZE;
     log->last_version = 0;
     log->commit_version = 0;
     log->index = (struct index){0};
     log->sparse_index = NULL;
     log->sparse_count = 0;
-    log->uploads = NULL;
-    log->upload_count = 0;
+    log->orphans.newest = NULL;
 }
 
 /* Create the log's file and write its header. Return 0 or an errno. */
@@ -1849,14 +1866,17 @@ static void log_extend_sparse_index(struct log *log) {
 /* Update the in-memory state for the record that is stored at log->size. */
 static void log_index_record(struct log *log, const struct record *record) {
     struct hash hash = index_hash(log->partition_id, record->key);
-    struct index_entry *previous = index_find(&log->index, hash);
+    struct index_entry *entry = index_find(&log->index, hash);
+    struct index_entry previous = {0};
 
     log_extend_sparse_index(log);
-    uploads_apply(log, record, hash, previous);
-    if (previous != NULL)
-        index_remove(&log->index, previous);
-    if (record->kind != RECORD_TOMBSTONE)
+    if (entry != NULL) {
+        previous = *entry;
+        index_remove(&log->index, entry);
+    }
+    if (!record_is_deletion(record))
         index_insert(&log->index, hash, record, log->size);
+    orphans_apply(log, record, entry != NULL ? &previous : NULL);
     log->last_version = record->version;
     log->size += record->encoded.len;
 }
@@ -1890,6 +1910,7 @@ static int log_append(struct log *log, const struct record *record,
         return error;
     }
     log_index_record(log, record);
+    log->last_append_at = node->now;
     node->compaction.appended_bytes += bytes.len;
     return 0;
 }
@@ -3775,9 +3796,6 @@ static void peer_announce_health(unsigned slot) {
  * to reject writes that a replica has no space for, and to avoid transferring
  * leadership to a node that declines it. The rest is for operators. */
 
-/* This is defined in "Large values". */
-static uint64_t uploads_count_chunks(const struct log *log);
-
 /* Store the latest report of a peer or of this node. */
 static void report_store(unsigned slot, const struct node_report *report) {
     struct node_report *stored = &node->peers[slot].report;
@@ -3798,7 +3816,7 @@ static void report_add_partition(struct node_report *report,
                                  const struct partition *partition) {
     const struct log *log = &partition->log;
 
-    report->keys += log->index.count - uploads_count_chunks(log);
+    report->keys += log->index.count - log->index.chunk_count;
     report->bytes += log->index.live_bytes;
     if (log_sync_is_overdue(log))
         report->is_sync_overdue = true;
@@ -4380,7 +4398,7 @@ static void leader_advance_commit(struct partition *partition);
 static int leader_append(struct partition *partition, struct record *record) {
     struct log *log = &partition->log;
     uint64_t epoch_start = partition->replicas->epoch << COUNTER_BITS;
-    bool is_delete = record->kind == RECORD_TOMBSTONE;
+    bool is_delete = record_is_deletion(record);
 
     assert(partition_is_leader(partition));
     assert(partition_is_active(partition));
@@ -4394,10 +4412,10 @@ static int leader_append(struct partition *partition, struct record *record) {
     return 0;
 }
 
-/* Append a tombstone that no client is waiting for. Return 0 or an errno. */
-static int leader_append_tombstone(struct partition *partition,
-                                   struct slice key) {
-    struct record record = {.kind = RECORD_TOMBSTONE, .key = key};
+/* Append a deletion that no client is waiting for. Return 0 or an errno. */
+static int leader_append_deletion(struct partition *partition,
+                                  enum record_kind kind, struct slice key) {
+    struct record record = {.kind = kind, .key = key};
     struct buf encoded = {0};
 
     record_encode(&encoded, &record);
@@ -4919,7 +4937,7 @@ static void handle_truncate(struct partition *partition,
  * its horizon, so that followers stop treating the log as a partial copy. */
 static void leader_accept_partial_copy(struct partition *partition) {
     if (log_is_partial_copy(&partition->log))
-        leader_append_tombstone(partition, empty_slice);
+        leader_append_deletion(partition, RECORD_TOMBSTONE, empty_slice);
 }
 
 /* Send a follower that is behind its next few records from disk. We queue only
@@ -5159,14 +5177,10 @@ static void partition_forget_link(struct partition *partition,
 
 #define COMPACT_EAGER_MIN_BYTES (4 * KIB) /* For an idle log or a full disk. */
 #define COMPACT_BATCH_BYTES     COMPACT_MIN_BYTES
+#define COMPACT_IDLE_MS         60000 /* A log is idle after this long. */
 #define COMPACT_PACE            3 /* Bytes to scan for every byte appended. */
 #define NEARLY_FULL_MARGIN      (8 * RECORD_MAX)
 #define RESERVE_FOR_DELETES     (3 * RECORD_MAX)
-
-/* This is defined in "Large values". */
-static bool uploads_need_record(const struct log *log,
-                                const struct record *record,
-                                const struct index_entry *copied);
 
 static bool disk_is_nearly_full(void) {
     const struct disk_state *disk = &node->disk;
@@ -5204,7 +5218,7 @@ static bool partition_needs_compaction(const struct partition *partition) {
     const struct log *log = &partition->log;
     uint64_t live_bytes = log->index.live_bytes;
     uint64_t garbage_bytes = log->size - live_bytes;
-    bool is_idle = partition->old_version == log->last_version;
+    bool is_idle = node->now > log->last_append_at + COMPACT_IDLE_MS;
 
     if (disk_is_nearly_full())
         return garbage_bytes >= live_bytes / 8 + COMPACT_EAGER_MIN_BYTES;
@@ -5267,11 +5281,8 @@ static bool compaction_must_keep(const struct compaction *compaction,
 
     /* A key may be deleted after we have copied its value. Dropping that
      * tombstone would bring the value back. */
-    const struct index_entry *copied =
-        index_find(&compaction->copy.index, hash);
-    if (copied != NULL && record->kind == RECORD_TOMBSTONE)
-        return true;
-    return uploads_need_record(log, record, copied);
+    return record_is_deletion(record) &&
+           index_find(&compaction->copy.index, hash) != NULL;
 }
 
 /* Step 2. Scan up to `max_records` records or COMPACT_BATCH_BYTES, and copy
@@ -5359,6 +5370,11 @@ static void compaction_install(struct compaction *compaction) {
     node->disk.free_bytes += log->size - copy->size;
     memcpy(copy->name, log->name, sizeof copy->name);
     copy->commit_version = log->commit_version;
+
+    /* Both files have the same orphans, but only the log knows their age. */
+    struct orphan_list orphans = log->orphans;
+    log->orphans = copy->orphans;
+    copy->orphans = orphans;
 
     /* Until the directory is synced, a crash can bring the old file back. */
     copy->is_name_unsynced = true;
@@ -6516,9 +6532,8 @@ struct result {
 };
 
 /* These are defined in "Large values" and "Clients". */
-static bool manifest_has_all_chunks(const struct log *log,
-                                    const struct record *manifest);
-static void upload_abandon(struct log *log, const struct record *record);
+static bool upload_can_continue(const struct log *log,
+                                const struct record *record);
 static struct slice client_encode_request(const struct conn *conn,
                                           struct buf *out);
 static void client_handle_result(struct conn *conn,
@@ -6679,8 +6694,7 @@ static enum error write_append(struct partition *partition,
                                struct request *request, struct record *record) {
     struct request_outcome *outcome = &request->outcome;
 
-    if (record->kind == RECORD_MANIFEST &&
-        !manifest_has_all_chunks(&partition->log, record))
+    if (!upload_can_continue(&partition->log, record))
         return ERR_UPLOAD_INCOMPLETE;
 
     /* Deletes are always attempted, because they are how space gets freed. */
@@ -6723,13 +6737,18 @@ static void write_execute(struct partition *partition, struct request *request,
     else
         outcome->status = record->kind == RECORD_TOMBSTONE ? 404 : 201;
 
+    /* A chunk can arrive twice, even after its manifest. Appending it again
+     * could make a finished value look like an abandoned upload. */
+    if (request->is_chunk && entry != NULL) {
+        outcome->version = log->last_version;
+        return;
+    }
     outcome->error =
         write_check_preconditions(log, entry, &payload, &outcome->version);
     if (outcome->error == ERR_NONE && outcome->status != 404)
         outcome->error = write_append(partition, request, record);
     if (outcome->error == ERR_NONE)
         return;
-    upload_abandon(log, record);
 
     /* Only a failed precondition reveals something about the key. Any other
      * error can be returned without waiting for a commit. */
@@ -6785,7 +6804,8 @@ static void list_execute(struct partition *partition, struct request *request,
             break;
         if (has_advanced && now_ms() != started_at)
             break;
-        if (!index_is_occupied(&log->index, position))
+        if (!index_is_occupied(&log->index, position) ||
+            entry->kind == RECORD_CHUNK)
             continue;
         if (!log_read(log, entry, PREFIX_ONLY, &node->read_buffer, &record)) {
             request_fail(request, ERR_UNAVAILABLE, NO_SLOT);
@@ -6793,8 +6813,7 @@ static void list_execute(struct partition *partition, struct request *request,
             return;
         }
         cursor = entry->hash + 1;
-        if (record.kind == RECORD_CHUNK ||
-            !slice_has_prefix(record.key, prefix))
+        if (!slice_has_prefix(record.key, prefix))
             continue;
         lines_wanted--;
         if (lines_wanted > 0)
@@ -6957,7 +6976,7 @@ static void request_dispatch(struct partition *partition,
 
 /* ---- The life of a request. */
 
-/* Return true if starting over cannot make a write take effect twice. Storing a
+/* Return true if starting over cannot make a write take effect twice. Sending a
  * chunk twice is harmless. */
 static bool request_can_retry(const struct request *request) {
     if (request->kind != REQUEST_WRITE || request->is_chunk)
@@ -7400,13 +7419,14 @@ static void response_send_value_part(struct conn *conn, struct slice part) {
  * A download reads the manifest and then one chunk after another. Each transfer
  * buffers a single chunk, so a slow client only slows itself down.
  *
- * Chunks become garbage when their upload is abandoned or their value is
- * replaced. The leader deletes them after a grace period of one to two times
- * UPLOAD_GRACE_MS, which lets uploads and downloads in progress continue. A
- * download that takes longer than that is disconnected.
+ * Chunks that no key refers to are orphans. That is so during an upload, and
+ * again after the value has been replaced or deleted. When an orphan has been
+ * unchanged for a minute, the leader appends a DROP record, which removes all
+ * of its chunks from the index. A download that is still running then is
+ * disconnected. Compaction later reclaims the space.
  */
 
-#define GARBAGE_CHUNKS_PER_TICK 64
+#define DROPS_PER_TICK 16
 
 struct manifest {
     uint64_t upload_id, size;
@@ -7425,158 +7445,164 @@ static struct slice chunk_key(uint64_t upload_id, uint64_t number,
     return (struct slice){storage, CHUNK_KEY_SIZE};
 }
 
-/* ---- Tracking uploads.
+static uint64_t chunk_upload_id(const struct record *chunk) {
+    return get64(chunk->key.data);
+}
+
+static uint32_t chunk_number(const struct record *chunk) {
+    return get32(chunk->key.data + 8);
+}
+
+/* Return the index entry of a chunk, or NULL if there is none. */
+static struct index_entry *chunk_find(const struct log *log, uint64_t upload_id,
+                                      uint64_t number) {
+    uint8_t storage[CHUNK_KEY_SIZE];
+    struct slice key = chunk_key(upload_id, number, storage);
+
+    return index_find(&log->index, index_hash(log->partition_id, key));
+}
+
+/* Return false if a chunk or manifest must be rejected, because the chunk
+ * before it is missing. The chunks of an upload thus never have gaps. */
+static bool upload_can_continue(const struct log *log,
+                                const struct record *record) {
+    if (record->kind == RECORD_MANIFEST) {
+        struct manifest manifest = manifest_decode(record);
+
+        return chunk_find(log, manifest.upload_id,
+                          (manifest.size - 1) / CHUNK_SIZE) != NULL;
+    }
+    if (record->kind != RECORD_CHUNK || chunk_number(record) == 0)
+        return true;
+    return chunk_find(log, chunk_upload_id(record), chunk_number(record) - 1) !=
+           NULL;
+}
+
+/* ---- Orphans.
  *
- * Every log has a list of its uploads. Like the index, the list is derived from
- * the records, so a new leader has it too. */
+ * Every log has a list of its orphans, oldest first. Like the index, the list
+ * is derived from the records, so a new leader has it too. */
 
-/* Return the upload that a manifest, a chunk or a chunk's tombstone refers to,
- * or NULL if there is none. */
-static struct upload *upload_find(const struct log *log,
-                                  const struct record *record) {
-    uint64_t id;
+static void orphans_add(struct orphan_list *list, uint64_t upload_id) {
+    struct orphan *orphan = xrealloc(NULL, 1, sizeof *orphan);
 
-    if (record->kind == RECORD_MANIFEST)
-        id = manifest_decode(record).upload_id;
-    else if (record->key.len == CHUNK_KEY_SIZE)
-        id = get64(record->key.data);
+    *orphan = (struct orphan){.upload_id = upload_id,
+                              .orphaned_since = node->now,
+                              .older = list->newest};
+    if (list->newest != NULL)
+        list->newest->newer = orphan;
     else
-        return NULL;
-    for (size_t i = 0; i < log->upload_count; i++)
-        if (log->uploads[i].id == id)
-            return &log->uploads[i];
+        list->oldest = orphan;
+    list->newest = orphan;
+}
+
+/* Return the orphan with this id, or NULL. We search from both ends, because
+ * running uploads are among the newest, and drops concern the oldest. */
+static struct orphan *orphans_find(const struct orphan_list *list,
+                                   uint64_t upload_id) {
+    struct orphan *front = list->oldest, *back = list->newest;
+
+    for (; front != NULL; front = front->newer, back = back->older) {
+        if (front->upload_id == upload_id)
+            return front;
+        if (back->upload_id == upload_id)
+            return back;
+    }
     return NULL;
 }
 
-static void upload_add_chunk(struct log *log, const struct record *chunk,
-                             bool is_duplicate) {
-    struct upload *upload = upload_find(log, chunk);
-    uint32_t number = get32(chunk->key.data + 8);
+/* Remove an upload from the list. Return false if it was not listed. */
+static bool orphans_remove(struct orphan_list *list, uint64_t upload_id) {
+    struct orphan *orphan = orphans_find(list, upload_id);
 
-    if (upload == NULL) {
-        log->uploads =
-            array_grow(log->uploads, log->upload_count, sizeof *upload);
-        upload = &log->uploads[log->upload_count++];
-        *upload = (struct upload){.id = get64(chunk->key.data)};
-    }
-    if (!is_duplicate)
-        upload->chunk_count++;
-    upload->chunk_end = (uint32_t)max(upload->chunk_end, number + 1);
-    upload->last_used_version = chunk->version;
-}
-
-/* A key's large value was replaced or deleted. Start its grace period. */
-static void upload_disown(struct log *log, uint64_t owner_hash,
-                          uint64_t version) {
-    for (size_t i = 0; i < log->upload_count; i++) {
-        struct upload *upload = &log->uploads[i];
-
-        if (upload->owner_hash == owner_hash) {
-            upload->owner_hash = 0;
-            upload->last_used_version = version;
-        }
-    }
-}
-
-/* Update the list for a record that is being indexed. `previous` is the entry
- * that the record replaces, or NULL. */
-static void uploads_apply(struct log *log, const struct record *record,
-                          struct hash hash,
-                          const struct index_entry *previous) {
-    if (previous != NULL && previous->is_manifest)
-        upload_disown(log, hash.primary, record->version);
-    if (record->kind == RECORD_CHUNK) {
-        upload_add_chunk(log, record, previous != NULL);
-        return;
-    }
-    struct upload *upload = upload_find(log, record);
-    if (upload == NULL)
-        return;
-    if (record->kind == RECORD_MANIFEST) {
-        upload->owner_hash = hash.primary;
-    } else if (previous != NULL) {
-        /* A chunk was deleted. The upload goes away with its last one. */
-        upload->chunk_count--;
-        if (upload->chunk_count == 0)
-            *upload = log->uploads[--log->upload_count];
-    }
-}
-
-static uint64_t uploads_count_chunks(const struct log *log) {
-    uint64_t count = 0;
-
-    for (size_t i = 0; i < log->upload_count; i++)
-        count += log->uploads[i].chunk_count;
-    return count;
-}
-
-/* Return true if compaction must keep an overwritten record for the sake of
- * this list. As long as a replaced value's chunks exist, we keep its manifest
- * and the key's next record, whose version starts the grace period. `copied` is
- * the key's latest entry in the compacted copy, or NULL. */
-static bool uploads_need_record(const struct log *log,
-                                const struct record *record,
-                                const struct index_entry *copied) {
-    if (record->kind == RECORD_MANIFEST && upload_find(log, record) != NULL)
-        return true;
-    return copied != NULL && copied->is_manifest;
-}
-
-/* ---- Checking manifests and collecting garbage, on the leader. */
-
-/* Return false if some chunks were collected before their manifest arrived. */
-static bool manifest_has_all_chunks(const struct log *log,
-                                    const struct record *manifest) {
-    const struct upload *upload = upload_find(log, manifest);
-    uint64_t size = manifest_decode(manifest).size;
-
-    return upload != NULL &&
-           upload->chunk_count == (size + CHUNK_SIZE - 1) / CHUNK_SIZE;
-}
-
-/* If a rejected record belongs to an upload, end that upload's grace period. */
-static void upload_abandon(struct log *log, const struct record *record) {
-    struct upload *upload = upload_find(log, record);
-
-    if (upload != NULL)
-        upload->last_used_version = 0;
-}
-
-static bool upload_is_garbage(const struct partition *partition,
-                              const struct upload *upload) {
-    if (upload->owner_hash != 0)
+    if (orphan == NULL)
         return false;
-
-    /* There is no grace period on a full disk. */
-    return upload->last_used_version <= partition->old_version ||
-           partition_find_full_disk(partition, CHUNK_SIZE) != NO_SLOT;
+    if (orphan->older != NULL)
+        orphan->older->newer = orphan->newer;
+    else
+        list->oldest = orphan->newer;
+    if (orphan->newer != NULL)
+        orphan->newer->older = orphan->older;
+    else
+        list->newest = orphan->older;
+    free(orphan);
+    return true;
 }
 
-/* Delete a few chunks that are garbage, starting from the end of each
- * upload. */
-static void uploads_collect_garbage(struct partition *partition) {
-    struct log *log = &partition->log;
-    unsigned deleted = 0;
-    size_t i = 0;
+/* The first chunk of an upload creates an orphan, and each further one moves it
+ * to the end of the list.
+ *
+ * Logs from disk format 2 may repeat a chunk after the manifest, so we make
+ * sure that chunk 0 really starts a new upload. */
+static void orphans_apply_chunk(struct log *log, const struct record *chunk) {
+    uint64_t upload_id = chunk_upload_id(chunk);
+    bool is_new =
+        chunk_number(chunk) == 0 && chunk_find(log, upload_id, 1) == NULL;
 
-    while (i < log->upload_count && deleted < GARBAGE_CHUNKS_PER_TICK) {
-        struct upload *upload = &log->uploads[i];
-        uint8_t storage[CHUNK_KEY_SIZE];
+    if (is_new || orphans_remove(&log->orphans, upload_id))
+        orphans_add(&log->orphans, upload_id);
+}
 
-        if (!upload_is_garbage(partition, upload)) {
-            i++;
-            continue;
-        }
-        /* Deleting the last chunk moves another upload into position i. */
-        upload->chunk_end--;
-        struct slice key = chunk_key(upload->id, upload->chunk_end, storage);
-        if (index_find(&log->index, index_hash(partition->id, key)) == NULL)
-            continue;
-        if (leader_append_tombstone(partition, key) != 0) {
-            upload->chunk_end++;
+/* A manifest has been replaced or deleted, which orphans its chunks. */
+static void orphans_apply_replacement(struct log *log,
+                                      const struct index_entry *entry) {
+    struct buf buffer = {0};
+    struct record manifest;
+
+    if (log_read(log, entry, WHOLE_RECORD, &buffer, &manifest)) {
+        uint64_t upload_id = manifest_decode(&manifest).upload_id;
+
+        if (chunk_find(log, upload_id, 0) != NULL)
+            orphans_add(&log->orphans, upload_id);
+    }
+    buf_free(&buffer);
+}
+
+/* A DROP record has the key of chunk 0, for which it acts as a tombstone. That
+ * leaves the other chunks for us to remove. */
+static void orphans_apply_drop(struct log *log, uint64_t upload_id) {
+    orphans_remove(&log->orphans, upload_id);
+    for (uint64_t number = 1;; number++) {
+        struct index_entry *entry = chunk_find(log, upload_id, number);
+
+        if (entry == NULL)
             return;
-        }
-        deleted++;
+        index_remove(&log->index, entry);
+    }
+}
+
+/* Update the list for a record that has just been indexed. `previous` is the
+ * entry that the record has replaced, or NULL. */
+static void orphans_apply(struct log *log, const struct record *record,
+                          const struct index_entry *previous) {
+    if (previous != NULL && previous->kind == RECORD_MANIFEST)
+        orphans_apply_replacement(log, previous);
+    if (record->kind == RECORD_CHUNK && previous == NULL)
+        orphans_apply_chunk(log, record);
+    if (record->kind == RECORD_MANIFEST)
+        orphans_remove(&log->orphans, manifest_decode(record).upload_id);
+    if (record->kind == RECORD_DROP)
+        orphans_apply_drop(log, chunk_upload_id(record));
+}
+
+/* Drop the orphans whose grace period is over. There is no grace period while a
+ * replica's disk is full. */
+static void leader_drop_orphans(struct partition *partition) {
+    uint8_t storage[CHUNK_KEY_SIZE];
+
+    for (int i = 0; i < DROPS_PER_TICK; i++) {
+        const struct orphan *orphan = partition->log.orphans.oldest;
+
+        if (orphan == NULL)
+            return;
+        bool has_expired =
+            node->now >= orphan->orphaned_since + UPLOAD_GRACE_MS;
+        if (!has_expired &&
+            partition_find_full_disk(partition, CHUNK_SIZE) == NO_SLOT)
+            return;
+        struct slice key = chunk_key(orphan->upload_id, 0, storage);
+        if (leader_append_deletion(partition, RECORD_DROP, key) != 0)
+            return;
     }
 }
 
@@ -9122,7 +9148,8 @@ static void log_dump(const char *path) {
     static const char *const kind_names[] = {[RECORD_VALUE] = "PUT",
                                              [RECORD_TOMBSTONE] = "DELETE",
                                              [RECORD_MANIFEST] = "MANIFEST",
-                                             [RECORD_CHUNK] = "CHUNK"};
+                                             [RECORD_CHUNK] = "CHUNK",
+                                             [RECORD_DROP] = "DROP"};
     struct log log = {.fd = open(path, O_RDONLY | O_CLOEXEC)};
     struct log_header header;
     struct record record;
@@ -9835,24 +9862,10 @@ static void conns_check_timeouts(struct loop *loop) {
     }
 }
 
-/* Sync every log that has unsynced records, and sample the logs' versions. */
-static void logs_housekeeping(struct loop *loop) {
-    bool is_sample_due =
-        node->now > loop->versions_sampled_at + UPLOAD_GRACE_MS;
-
-    if (is_sample_due)
-        loop->versions_sampled_at = node->now;
-    if (!node->recovery.is_startup_done)
-        return;
-    for (unsigned i = 0; i < node->partition_count; i++) {
-        struct partition *partition = &node->partitions[i];
-
-        log_start_sync(&partition->log);
-        if (is_sample_due) {
-            partition->old_version = partition->recent_version;
-            partition->recent_version = partition->log.last_version;
-        }
-    }
+/* Sync every log that has unsynced records. */
+static void logs_start_syncs(void) {
+    for (unsigned i = 0; i < node->partition_count; i++)
+        log_start_sync(&node->partitions[i].log);
     if (node->compaction.partition != NULL)
         log_start_sync(&node->compaction.copy);
 }
@@ -9872,7 +9885,8 @@ static void loop_housekeeping(struct loop *loop) {
         if (node->runtime >
             node->peers[slot].last_heard_runtime + RESOLVE_AGAIN_MS)
             node->peers[slot].endpoint.address_len = 0;
-    logs_housekeeping(loop);
+    if (node->recovery.is_startup_done)
+        logs_start_syncs();
 
     /* A new node copies hundreds of logs, so we count them in a single line. */
     if (node->stats.unlogged_resyncs > 0)
@@ -9903,7 +9917,7 @@ static void partitions_tick(void) {
             continue;
 
         leader_accept_partial_copy(partition);
-        uploads_collect_garbage(partition);
+        leader_drop_orphans(partition);
     }
 }
 

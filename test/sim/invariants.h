@@ -146,30 +146,22 @@ static void check_invariants(struct host *host) {
         check_partition(&node->partitions[i]);
 }
 
-/* Called just before a compacted copy replaces a log. The copy must remember
- * when each large value was replaced, since clients may still be reading it. */
+/* Called just before a compacted copy replaces a log. The copy takes over the
+ * log's list of orphans, so it must have arrived at the same ones. */
 static void check_compacted_log(const struct host *host) {
     const struct log *log = &node->compaction.partition->log;
     const struct log *copy = &node->compaction.copy;
 
     if (!invariants_are_enabled)
         return;
-    for (size_t i = 0; i < log->upload_count; i++) {
-        const struct upload *before = &log->uploads[i];
-
-        /* A value that has already lost a chunk can no longer be read. */
-        if (before->chunk_count != before->chunk_end)
-            continue;
-        for (size_t k = 0; k < copy->upload_count; k++) {
-            const struct upload *after = &copy->uploads[k];
-
-            if (after->id == before->id &&
-                after->last_used_version < before->last_used_version)
-                run_fail("invariant violated: compaction on %s forgot when a "
-                         "large value was replaced",
-                         host->name);
-        }
-    }
+    for (const struct orphan *orphan = copy->orphans.oldest; orphan != NULL;
+         orphan = orphan->newer)
+        if (orphans_find(&log->orphans, orphan->upload_id) == NULL)
+            run_fail("invariant violated: compaction on %s orphaned a value",
+                     host->name);
+    if (copy->index.count != log->index.count)
+        run_fail("invariant violated: compaction on %s changed the index",
+                 host->name);
 }
 
 /* ---- Convergence. Each function returns the reason why its part of the
@@ -195,10 +187,8 @@ static const char *partition_divergence(const struct node *n, unsigned id) {
     if (replicas->slots[0] == n->my_slot &&
         log->commit_version < log->last_version)
         return "a write is not committed";
-    for (size_t i = 0; i < log->upload_count; i++) {
-        if (log->uploads[i].owner_hash == 0)
-            return "unreferenced chunks have not been removed";
-    }
+    if (log->orphans.oldest != NULL)
+        return "orphaned chunks have not been dropped";
     return NULL;
 }
 
