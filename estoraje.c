@@ -678,10 +678,7 @@ struct disk_state {
     int directory_fd;
     uint64_t free_bytes;
     uint64_t headroom_bytes; /* Must stay free for compaction and deletes. */
-    bool is_full;
-
-    int reserve_fd; /* A file that we shrink when space runs out. */
-    uint64_t reserve_bytes;
+    unsigned reserve_count;  /* How many of the reserve files exist. */
 };
 
 struct recovery {
@@ -1381,62 +1378,23 @@ static void error_format(char message[MESSAGE_TEXT_MAX], enum error error,
 static void orphans_apply(struct log *log, const struct record *record,
                           const struct index_entry *previous);
 
-/* ---- Reading and writing files.
- *
- * Deleting a key appends a tombstone, so it needs disk space too. To keep
- * deletes working on a full disk, we hold some space in a file named "reserve"
- * and release it when a write fails. */
-
-enum reserve_policy { KEEP_RESERVE, USE_RESERVE };
-
-static bool is_out_of_space(int error) {
-    return error == ENOSPC || error == EDQUOT;
-}
-
-static void disk_set_full(bool is_full) {
-    if (is_full && !node->disk.is_full)
-        server_log("warning", "the disk is full; writes are rejected, but "
-                              "reads and deletes still work");
-    if (!is_full && node->disk.is_full)
-        server_log("warning", "the disk is no longer full");
-    node->disk.is_full = is_full;
-}
-
-/* Mark the disk as full and shrink the reserve by more than `len` bytes. Return
- * false if there is no reserve left to release. */
-static bool disk_release_reserve(size_t len) {
-    struct disk_state *disk = &node->disk;
-
-    if (disk->reserve_bytes == 0)
-        return false;
-    disk_set_full(true);
-    disk->reserve_bytes -= min(disk->reserve_bytes, len + CHUNK_SIZE);
-    return ftruncate(disk->reserve_fd, (off_t)disk->reserve_bytes) == 0;
-}
+/* ---- Reading and writing files. */
 
 /* Write `len` bytes at an offset. Return 0, or an errno, in which case some of
  * the bytes may have been written. */
-static int file_write_at(int fd, const void *data, size_t len, uint64_t offset,
-                         enum reserve_policy policy) {
-    for (;;) {
-        ssize_t written = pwrite(fd, data, len, (off_t)offset);
+static int file_write_at(int fd, const void *data, size_t len,
+                         uint64_t offset) {
+    ssize_t written = pwrite(fd, data, len, (off_t)offset);
 
-        if (written == (ssize_t)len)
-            return 0;
+    if (written < 0)
+        return errno;
 
-        /* A short write to a regular file means that the disk is full. */
-        int error = written < 0 ? errno : ENOSPC;
-        if (!is_out_of_space(error))
-            return error;
-        if (policy == KEEP_RESERVE) {
-            /* Leave some space for the deletes that should follow. */
-            if (!node->disk.is_full)
-                disk_release_reserve(len);
-            return error;
-        }
-        if (!disk_release_reserve(len))
-            return error;
-    }
+    /* A short write to a regular file means that the disk is full. */
+    return (size_t)written == len ? 0 : ENOSPC;
+}
+
+static bool is_out_of_files(int error) {
+    return error == EMFILE || error == ENFILE;
 }
 
 /* Read up to `len` bytes at an offset, and return how many were read. An I/O
@@ -1445,6 +1403,94 @@ static size_t file_read_at(int fd, void *data, size_t len, uint64_t offset) {
     ssize_t result = pread(fd, data, len, (off_t)offset);
 
     return result > 0 ? (size_t)result : 0;
+}
+
+/* ---- Disk space.
+ *
+ * Freeing space takes space: a delete appends a tombstone, and compaction
+ * writes a copy. So we reject clients' writes while some space is still free.
+ * This headroom is enough to compact the largest log, plus a margin.
+ *
+ * A quota can make writes fail although statvfs() reports free space. For that
+ * case we keep four reserve files. A write that runs out of space deletes one
+ * of them and tries again. (Shrinking a file would not do, because that can
+ * itself fail under a quota.) The disk counts as full until all four fit
+ * again. */
+
+#define DISK_MARGIN_MAX (32 * MIB)
+#define RESERVE_FILES   4
+
+static const char *const reserve_names[RESERVE_FILES] = {
+    "reserve.0", "reserve.1", "reserve.2", "reserve.3"};
+
+static bool is_out_of_space(int error) {
+    return error == ENOSPC || error == EDQUOT;
+}
+
+static bool disk_has_whole_reserve(void) {
+    return node->disk.reserve_count == RESERVE_FILES;
+}
+
+static bool disk_is_full(void) {
+    return node->disk.free_bytes < node->disk.headroom_bytes ||
+           !disk_has_whole_reserve();
+}
+
+/* Delete a reserve file, unless only `keep_count` of them are left. Return true
+ * if we did, so that a write that ran out of space should be tried again. */
+static bool disk_release_reserve(unsigned keep_count) {
+    struct disk_state *disk = &node->disk;
+
+    if (disk->reserve_count <= keep_count)
+        return false;
+    disk->reserve_count--;
+    unlink(reserve_names[disk->reserve_count]);
+    return true;
+}
+
+/* Make sure that a reserve file exists. Return false if it does not fit. After
+ * any other error, we have to do without its protection. */
+static bool reserve_file_create(const char *name, uint64_t size) {
+    int fd = open(name, O_WRONLY | O_CREAT | O_CLOEXEC, 0666);
+    int error = 0;
+
+    if (fd < 0)
+        return !is_out_of_space(errno);
+    if ((uint64_t)lseek(fd, 0, SEEK_END) < size)
+        error = posix_fallocate(fd, 0, (off_t)size);
+    close(fd);
+    if (!is_out_of_space(error))
+        return true;
+    unlink(name);
+    return false;
+}
+
+/* Measure the free space and the headroom, and refill the reserve. */
+static void disk_check_space(void) {
+    struct disk_state *disk = &node->disk;
+    struct statvfs fs;
+    uint64_t largest_log = 0;
+
+    if (statvfs(".", &fs) != 0)
+        return;
+    uint64_t margin = min(DISK_MARGIN_MAX, fs.f_blocks * fs.f_frsize / 16);
+    for (unsigned i = 0; i < node->partition_count; i++)
+        largest_log =
+            max(largest_log, node->partitions[i].log.index.live_bytes);
+    disk->headroom_bytes = largest_log + margin;
+    disk->free_bytes =
+        (geteuid() == 0 ? fs.f_bfree : fs.f_bavail) * fs.f_frsize;
+
+    /* The headroom and the reserve exist for compaction. So we count a running
+     * copy as free, and do not compete with it for space. */
+    if (node->compaction.partition != NULL) {
+        disk->free_bytes += node->compaction.copy.size;
+        return;
+    }
+    uint64_t file_size = margin / 4 / RESERVE_FILES;
+    while (!disk_has_whole_reserve() &&
+           reserve_file_create(reserve_names[disk->reserve_count], file_size))
+        disk->reserve_count++;
 }
 
 /* ---- Records. */
@@ -1755,6 +1801,24 @@ static void index_remove(struct index *index, struct index_entry *entry) {
     index->entries[next - 1].size = 0;
 }
 
+/* ---- Writing to a log's file. */
+
+/* Write to a log's file, opening it if necessary and using the reserve if space
+ * runs out. Return 0 or an errno. */
+static int log_write_at(struct log *log, const void *data, size_t len,
+                        uint64_t offset) {
+    /* Compaction leaves the last reserve file for deletes. */
+    unsigned keep_count = log == &node->compaction.copy ? 1 : 0;
+    int error;
+
+    do {
+        if (log->fd < 0)
+            log->fd = open(log->name, O_RDWR | O_CREAT | O_CLOEXEC, 0666);
+        error = log->fd < 0 ? errno : file_write_at(log->fd, data, len, offset);
+    } while (is_out_of_space(error) && disk_release_reserve(keep_count));
+    return error;
+}
+
 /* ---- The log's header. */
 
 struct log_header {
@@ -1770,7 +1834,7 @@ enum log_header_result {
 };
 
 /* Write the header from the log's fields. Return 0 or an errno. */
-static int log_write_header(const struct log *log) {
+static int log_write_header(struct log *log) {
     uint8_t bytes[LOG_HEADER_SIZE] = LOG_MAGIC;
 
     put64(bytes + 8, node->cluster.id);
@@ -1778,7 +1842,7 @@ static int log_write_header(const struct log *log) {
     put64(bytes + 24, log->compaction_horizon);
     put64(bytes + 32, log->synced_version);
     put64(bytes + 56, checksum(bytes, 56, 0));
-    return file_write_at(log->fd, bytes, sizeof bytes, 0, USE_RESERVE);
+    return log_write_at(log, bytes, sizeof bytes, 0);
 }
 
 static enum log_header_result log_read_header(int fd,
@@ -1830,17 +1894,13 @@ static void log_reset_index(struct log *log) {
     log->orphans.newest = NULL;
 }
 
-/* Create the log's file and write its header. Return 0 or an errno. */
-static int log_create_file(struct log *log) {
-    log->fd = open(log->name, O_RDWR | O_CREAT | O_TRUNC | O_CLOEXEC, 0666);
-    if (log->fd < 0)
-        return errno;
-    log->is_name_unsynced = true;
-
+/* Open the file of an empty log and write its header. Return 0 or an errno. */
+static int log_start_file(struct log *log) {
     int error = log_write_header(log);
-    if (error != 0) {
+
+    log->is_name_unsynced = true;
+    if (error != 0 && log->fd >= 0) {
         close(log->fd);
-        unlink(log->name);
         log->fd = -1;
     }
     return error;
@@ -1881,30 +1941,31 @@ static void log_index_record(struct log *log, const struct record *record) {
     log->size += record->encoded.len;
 }
 
-/* Remove any partial record that a failed append left behind, and decide
- * whether the log can still be written to. */
+/* Decide whether a log can still be written to after a failed append. */
 static void log_handle_write_error(struct log *log, int error) {
-    if (log->fd >= 0 && ftruncate(log->fd, (off_t)log->size) != 0)
+    /* If a partial record stays behind, it is overwritten by the next append,
+     * or else recovery treats it as a torn write. */
+    if (log->fd >= 0 && ftruncate(log->fd, (off_t)log->size) != 0 &&
+        !is_out_of_space(errno))
         log->io_error = error;
 
     /* In a cluster we give up on a faulty file, because we can get a new copy
      * from another replica. A standalone node can only keep trying. */
-    if (node->has_joined_cluster && !is_out_of_space(error))
+    bool is_temporary = is_out_of_space(error) || is_out_of_files(error);
+    if (node->has_joined_cluster && !is_temporary)
         log->io_error = error;
 }
 
 /* Append a record and index it. Return 0, or an errno, in which case the log's
  * contents are unchanged. The record is not durable until the next sync. */
-static int log_append(struct log *log, const struct record *record,
-                      enum reserve_policy policy) {
+static int log_append(struct log *log, const struct record *record) {
     struct slice bytes = record->encoded;
     int error = log->io_error;
 
     if (error == 0 && log->fd < 0)
-        error = log_create_file(log);
+        error = log_start_file(log);
     if (error == 0)
-        error =
-            file_write_at(log->fd, bytes.data, bytes.len, log->size, policy);
+        error = log_write_at(log, bytes.data, bytes.len, log->size);
     if (error != 0) {
         log_handle_write_error(log, error);
         return error;
@@ -2365,8 +2426,7 @@ static void recovery_write_filler(struct log *log, struct scan *scan) {
     filler.value = slice_skip(scan_peek(scan, size), RECORD_HEADER_SIZE);
     filler.value.len = size - RECORD_HEADER_SIZE;
     record_encode(&encoded, &filler);
-    if (file_write_at(log->fd, encoded.data, encoded.len, log->size,
-                      USE_RESERVE) != 0)
+    if (log_write_at(log, encoded.data, encoded.len, log->size) != 0)
         exit_with(EXIT_FAILURE, "cannot write to %s/%s", node->flags.data_path,
                   log->name);
     buf_free(&encoded);
@@ -2448,64 +2508,6 @@ static void recovery_step(void) {
     if (recovery->next_partition == node->partition_count)
         recovery->is_startup_done = true;
     node->loop.has_more_work = true;
-}
-
-/* ---- Disk space.
- *
- * We stop accepting writes well before the disk is really full. The headroom
- * that stays free is enough to compact the largest log, plus a margin for
- * tombstones and for records that are already on their way to us. A quota can
- * make writes fail sooner than statvfs() predicts, so we also allocate part of
- * the margin in advance, as the reserve file. */
-
-#define DISK_MARGIN_MAX (32 * MIB)
-
-/* Restore the reserve to `size` bytes, provided that `probe_size` bytes can be
- * allocated. Return 0 or an errno. */
-static int disk_refill_reserve(uint64_t size, uint64_t probe_size) {
-    struct disk_state *disk = &node->disk;
-    struct stat file = {0};
-
-    fstat(disk->reserve_fd, &file);
-    disk->reserve_bytes =
-        min((uint64_t)file.st_size, (uint64_t)file.st_blocks * 512);
-    if (disk->reserve_bytes >= probe_size)
-        return 0;
-
-    int error = posix_fallocate(disk->reserve_fd, 0, (off_t)probe_size);
-    if (error == 0)
-        disk->reserve_bytes = size;
-    if (ftruncate(disk->reserve_fd, (off_t)disk->reserve_bytes) != 0)
-        return errno;
-    return error;
-}
-
-/* Measure the free space, refill the reserve, and update disk.is_full. */
-static void disk_check_space(void) {
-    struct disk_state *disk = &node->disk;
-    struct statvfs fs;
-
-    if (statvfs(".", &fs) != 0)
-        return;
-    uint64_t margin = min(DISK_MARGIN_MAX, fs.f_blocks * fs.f_frsize / 16);
-    uint64_t largest_log = 0;
-    for (unsigned i = 0; i < node->partition_count; i++)
-        largest_log =
-            max(largest_log, node->partitions[i].log.index.live_bytes);
-    disk->headroom_bytes = largest_log + margin;
-
-    /* The headroom exists for compaction, so count a running copy as free. */
-    disk->free_bytes =
-        (geteuid() == 0 ? fs.f_bfree : fs.f_bavail) * fs.f_frsize;
-    if (node->compaction.partition != NULL)
-        disk->free_bytes += node->compaction.copy.size;
-
-    /* A full disk needs extra space to recover, so the state does not flap. */
-    uint64_t reserve = margin / 4;
-    uint64_t hysteresis = disk->is_full ? reserve : 0;
-    int error = disk_refill_reserve(reserve, reserve + hysteresis);
-    disk_set_full(is_out_of_space(error) ||
-                  disk->free_bytes <= disk->headroom_bytes + hysteresis);
 }
 
 /* --------------------------------------------------------------- HTTP parser
@@ -3573,46 +3575,62 @@ static struct view *view_parse(struct slice text) {
 
 enum durability { UNSYNCED, SYNCED };
 
-/* Write the temporary file `fd` and rename it. Return 0 or an errno. */
-static int file_install(int fd, const char *name, struct slice contents,
-                        enum durability durability) {
-    int error = file_write_at(fd, contents.data, contents.len, 0, USE_RESERVE);
+/* Fill a new file and rename it. Return 0 or an errno. */
+static int file_install(int fd, const char *temporary_name, const char *name,
+                        struct slice contents, enum durability durability) {
+    int error = contents.len > 0
+                    ? file_write_at(fd, contents.data, contents.len, 0)
+                    : 0;
 
     if (error != 0)
         return error;
     if (durability == SYNCED && fsync(fd) != 0)
         return errno;
-    if (rename("new", name) != 0)
+    if (rename(temporary_name, name) != 0)
         return errno;
     if (durability == SYNCED && fsync(node->disk.directory_fd) != 0)
         return errno;
     return 0;
 }
 
-/* Atomically replace a small file. Exit on failure, except that a full disk is
- * tolerated for a file that need not be durable. */
-static void file_replace(const char *name, struct slice contents,
-                         enum durability durability) {
-    int fd = open("new", O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0600);
-    int error = fd < 0 ? errno : file_install(fd, name, contents, durability);
+/* Atomically replace a file with a small one. Return 0 or an errno. */
+static int file_replace(const char *name, struct slice contents,
+                        enum durability durability) {
+    char temporary_name[32];
+    int error;
 
-    if (error != 0) {
-        server_log("warning", "cannot write %s/%s: %s", node->flags.data_path,
-                   name, strerror(error));
-        if (durability == SYNCED || !is_out_of_space(error))
-            exit(EXIT_FAILURE);
-    }
-    if (fd >= 0)
-        close(fd);
+    snprintf(temporary_name, sizeof temporary_name, "%s.tmp", name);
+    do {
+        int fd = open(temporary_name, O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC,
+                      0600);
+
+        error = fd < 0 ? errno
+                       : file_install(fd, temporary_name, name, contents,
+                                      durability);
+        if (fd >= 0)
+            close(fd);
+    } while (is_out_of_space(error) && disk_release_reserve(0));
+    return error;
 }
 
-/* Save a copy of the view, with which an operator can restore a lost etcd. */
+static void NORETURN exit_cannot_write(const char *name, int error) {
+    exit_with(EXIT_FAILURE, "cannot write %s/%s: %s", node->flags.data_path,
+              name, strerror(error));
+}
+
+/* Save a copy of the view, with which an operator can restore a lost etcd. We
+ * can do without it for a while, but exit if the disk has stopped working. */
 static void view_save(const struct view *view) {
     struct buf text = {0};
 
     view_format(&text, view);
-    file_replace("view", buf_slice(&text), UNSYNCED);
+    int error = file_replace("view", buf_slice(&text), UNSYNCED);
     buf_free(&text);
+    if (is_out_of_space(error) || is_out_of_files(error))
+        server_log("warning", "cannot write %s/view: %s", node->flags.data_path,
+                   strerror(error));
+    else if (error != 0)
+        exit_cannot_write("view", error);
 }
 
 /* The last word of the identity in the file "node". */
@@ -3628,8 +3646,10 @@ static void identity_save(const char *state) {
     cluster_format(&text, &node->cluster);
     buf_printf(&text, "%" PRIx64 " %s\n", node->self.directory_id, state);
     buf_printf(&text, "%" PRIx64 "\n", checksum(text.data, text.len, 0));
-    file_replace("node", buf_slice(&text), SYNCED);
+    int error = file_replace("node", buf_slice(&text), SYNCED);
     buf_free(&text);
+    if (error != 0)
+        exit_cannot_write("node", error);
     node->is_identity_saved = true;
 }
 
@@ -3834,10 +3854,10 @@ static void report_add_partition(struct node_report *report,
 
 /* Recompute this node's report. */
 static void report_refresh(void) {
-    struct node_report report = {.is_disk_full = node->disk.is_full,
+    struct node_report report = {.is_disk_full = disk_is_full(),
                                  .declines_leadership = node_is_stopping()};
 
-    if (node->disk.is_full)
+    if (disk_is_full())
         strcpy(report.disk_problem, "is full; delete keys or add disk space");
 
     for (unsigned i = 0; i < node->partition_count; i++)
@@ -4398,12 +4418,11 @@ static void leader_advance_commit(struct partition *partition);
 static int leader_append(struct partition *partition, struct record *record) {
     struct log *log = &partition->log;
     uint64_t epoch_start = partition->replicas->epoch << COUNTER_BITS;
-    bool is_delete = record_is_deletion(record);
 
     assert(partition_is_leader(partition));
     assert(partition_is_active(partition));
     record_set_version(record, max(log->last_version, epoch_start) + 1);
-    int error = log_append(log, record, is_delete ? USE_RESERVE : KEEP_RESERVE);
+    int error = log_append(log, record);
     if (error != 0)
         return error;
     node->disk.free_bytes -= min(node->disk.free_bytes, record->encoded.len);
@@ -4462,13 +4481,14 @@ static void handle_append(struct partition *partition,
     if (partition->follower.state != FOLLOWER_STREAMING)
         return; /* It was sent before our latest FETCH arrived. */
 
-    /* Commits wait for a replica, so a replica must do all it can to append. */
+    /* A replica must always try, because commits wait for it. A learner must
+     * not use up the reserve, which this node's replicas need for deletes. */
     bool is_replica = partition_is_replica(partition);
-    enum reserve_policy policy = is_replica ? USE_RESERVE : KEEP_RESERVE;
+    bool has_space = is_replica || disk_has_whole_reserve();
     bool starts_resync = !is_replica && log->last_version == 0;
     bool is_valid = record_decode(message->body, &record) &&
                     record.version > log->last_version;
-    if (!is_valid || log_append(log, &record, policy) != 0)
+    if (!is_valid || !has_space || log_append(log, &record) != 0)
         follower_restart(&partition->follower, node->now + FETCH_BACKOFF_MS);
     else if (starts_resync)
         node->stats.unlogged_resyncs++;
@@ -5180,12 +5200,11 @@ static void partition_forget_link(struct partition *partition,
 #define COMPACT_IDLE_MS         60000 /* A log is idle after this long. */
 #define COMPACT_PACE            3 /* Bytes to scan for every byte appended. */
 #define NEARLY_FULL_MARGIN      (8 * RECORD_MAX)
-#define RESERVE_FOR_DELETES     (3 * RECORD_MAX)
 
 static bool disk_is_nearly_full(void) {
     const struct disk_state *disk = &node->disk;
 
-    return disk->is_full ||
+    return disk_is_full() ||
            disk->free_bytes < 2 * disk->headroom_bytes + NEARLY_FULL_MARGIN;
 }
 
@@ -5298,9 +5317,6 @@ static bool compaction_copy_batch(struct compaction *compaction,
 
     for (int records = 0; scan.offset < scan.end; records++) {
         bool is_batch_full = records >= max_records || scan.offset >= batch_end;
-        bool has_spare_reserve = node->disk.reserve_bytes > RESERVE_FOR_DELETES;
-        enum reserve_policy policy =
-            has_spare_reserve ? USE_RESERVE : KEEP_RESERVE;
 
         if (is_batch_full && scan.offset >= pace_end)
             break;
@@ -5309,7 +5325,7 @@ static bool compaction_copy_batch(struct compaction *compaction,
         if (log->is_corrupt)
             return false;
         if (compaction_must_keep(compaction, &record) &&
-            log_append(&compaction->copy, &record, policy) != 0)
+            log_append(&compaction->copy, &record) != 0)
             return false;
         compaction->offset = scan.offset;
     }
@@ -6675,7 +6691,7 @@ static enum error write_check_preconditions(struct log *log,
 static unsigned partition_find_full_disk(const struct partition *partition,
                                          uint64_t size) {
     const struct disk_state *disk = &node->disk;
-    bool are_we_full = disk->is_full ||
+    bool are_we_full = disk_is_full() ||
                        disk->free_bytes < disk->headroom_bytes + size ||
                        disk->free_bytes < partition->log.index.live_bytes;
 
@@ -7964,7 +7980,7 @@ static void render_metrics(struct buf *out) {
     render_cluster_gauges(out);
     render_gauge(out, "etcd_up", node->etcd.problem == ETCD_OK,
                  "1 if etcd is available or this node is standalone.");
-    render_gauge(out, "disk_full", node->disk.is_full,
+    render_gauge(out, "disk_full", disk_is_full(),
                  "1 if writes are rejected because this node's disk is full.");
     render_gauge(out, "connections", node->loop.conn_count,
                  "Number of open connections, including listeners.");
@@ -8765,7 +8781,7 @@ static bool client_step(struct conn *conn) {
  *   NNN.log    the log of partition NNN; NNN.new while it is being compacted
  *   node       this node's identity
  *   view       a copy of the latest view
- *   reserve    disk space that is set aside for deletes
+ *   reserve.N  disk space that is set aside for deletes
  *   lock       locked while a process uses the directory
  *   etcd/      the etcd sidecar's data, if there is one; it logs to etcd.log
  */
@@ -9340,7 +9356,7 @@ static void directory_open(const char *path) {
                   "permissions and that no other node is using it",
                   path, strerror(errno));
     node->disk.directory_fd = open(".", O_RDONLY | O_CLOEXEC);
-    node->disk.reserve_fd = open("reserve", O_RDWR | O_CREAT | O_CLOEXEC, 0666);
+    unlink("reserve"); /* Disk format 2 had a single reserve file. */
     disk_check_space();
 
     /* An earlier process may have crashed before it synced its files' names. */
@@ -9926,8 +9942,8 @@ static void partitions_tick(void) {
 static void node_announce_ready(void) {
     if (node->has_been_ready || node->my_slot == NO_SLOT)
         return;
-    bool has_given_up = node->disk.is_full &&
-                        node->now > node->member_since + FULL_DISK_READY_MS;
+    bool has_given_up =
+        disk_is_full() && node->now > node->member_since + FULL_DISK_READY_MS;
     if (!node_is_caught_up() && !has_given_up)
         return;
     node->has_been_ready = true;
@@ -10012,7 +10028,7 @@ static void loop_iterate(struct loop *loop) {
 
     /* Compaction gets at most one batch per millisecond. */
     if (node->compaction.partition != NULL && elapsed_ms > 0) {
-        bool should_yield = ready_count > 0 && !node->disk.is_full;
+        bool should_yield = ready_count > 0 && !disk_is_full();
 
         compaction_step(&node->compaction, should_yield ? COMPACT_RECORDS_BUSY
                                                         : COMPACT_RECORDS_IDLE);
