@@ -47,7 +47,7 @@
  *     Large values                  chunks, manifests and their removal
  *     Routes                        status pages and administration
  *     Clients                       from a request's bytes to its response
- *     Startup                       flags, the data directory, the sidecar
+ *     Startup                       flags, the sidecar, -salvage
  *     Event loop                    timers, poll() and shutdown
  *
  * WHERE TO LOOK
@@ -91,6 +91,9 @@
 #include "ring.h"
 
 #define PROGRAM_VERSION "2.0"
+#define DISK_FORMAT     3 /* Of the file "node" and of the logs. */
+#define OLD_DISK_FORMAT 2 /* A directory in this format is converted. */
+#define PEER_PROTOCOL   1
 
 #define KIB ((size_t)1 << 10)
 #define MIB ((size_t)1 << 20)
@@ -108,12 +111,13 @@
 #define ETCD_SERVERS_MAX 16
 
 /* Internal limits. */
-#define REPLICA_SET_MAX  16 /* Replicas plus learners of one partition. */
-#define FOLLOWERS_MAX    (REPLICA_SET_MAX - 1)
-#define MESSAGE_TEXT_MAX 250         /* An error message, including its NUL. */
-#define STATUS_LIMIT     600         /* Every HTTP status is lower than this. */
-#define READ_SIZE        (64 * KIB)  /* One read from a socket or a log. */
-#define OUTPUT_MAX       (256 * KIB) /* Unsent bytes that cause backpressure. */
+#define REPLICA_SET_MAX   16 /* Replicas plus learners of one partition. */
+#define FOLLOWERS_MAX     (REPLICA_SET_MAX - 1)
+#define MESSAGE_TEXT_MAX  250 /* An error message, including its NUL. */
+#define MISMATCH_TEXT_MAX 100
+#define STATUS_LIMIT      600        /* Every HTTP status is lower than this. */
+#define READ_SIZE         (64 * KIB) /* One read from a socket or a log. */
+#define OUTPUT_MAX        (256 * KIB) /* Unsent bytes that cause backpressure. */
 
 /* The simulation defines smaller values for these four. */
 #ifndef CHUNK_SIZE
@@ -235,7 +239,7 @@ struct orphan_list {
 struct log {
     unsigned partition_id;
     char name[16];         /* "017.log", or "017.new" during compaction. */
-    int fd;                /* -1 until the first record is written. */
+    int fd;                /* -1 as long as the file has no header. */
     bool is_name_unsynced; /* The directory entry may not be durable yet. */
     bool is_indexed;       /* Recovery has read the whole file. */
     bool is_corrupt;       /* A record turned out to be unreadable. */
@@ -599,6 +603,7 @@ struct peer {
     uint64_t penalty_end_runtime; /* When its penalty will have decayed to 0. */
     bool has_exited;              /* Its port rejects connections. */
     enum health announced_health; /* As of our latest log line about it. */
+    char mismatch[MISMATCH_TEXT_MAX]; /* Why we reject its links, if we do. */
 
     uint64_t lease_held_until;    /* The lease that it has granted to us. */
     uint64_t lease_granted_until; /* The lease that we have granted to it. */
@@ -670,7 +675,7 @@ struct flags {
     const char *sync, *secret_file, *dump;
     uint64_t port, peer_port, max_value;
     uint64_t replicas, partitions; /* 0 if not given. */
-    bool add, accept_damage, debug, help, version;
+    bool add, salvage, debug, help, version;
 };
 
 /* The file system that holds the data directory. */
@@ -773,7 +778,7 @@ struct loop {
 struct stats {
     uint64_t responses[STATUS_LIMIT]; /* By HTTP status. */
     uint64_t longest_iteration_ms, longest_iteration_at;
-    uint64_t hello_rejected_at;
+    uint64_t next_mismatch_warning_at;
     unsigned unlogged_resyncs;
 };
 
@@ -1288,10 +1293,8 @@ static const struct {
                                "slow or a disk was full; send it again"},
     [ERR_NO_LOCAL_COPY] = {503, "this node has no copy of the key's partition; "
                                 "GET /_nodes/KEY lists its replicas"},
-    [ERR_REPLICA_UNREACHABLE] =
-        {503, "the partition is unavailable because node %s is unreachable; "
-              "start it or check the network (if it is gone for good, see "
-              "?force in the README)"},
+    [ERR_REPLICA_UNREACHABLE] = {503,
+                                 "the partition is unavailable because %s"},
     [ERR_UNAVAILABLE] =
         {503, "the partition is temporarily unavailable; retry later"},
     [ERR_OUTCOME_UNKNOWN] = {504, "outcome unknown: the write is applied at "
@@ -1334,7 +1337,10 @@ static void error_format(char message[MESSAGE_TEXT_MAX], enum error error,
  * its newest record, so a read costs one pread(). Overwritten records stay in
  * the file until compaction removes them.
  *
- * The file begins with a 64-byte header:
+ * Every partition has a file on every node, so a missing file is always an
+ * error. A log without records is an empty file. On a standalone node it
+ * contains just LOG_MAGIC, so that a file that has lost its contents can be
+ * told apart. Any other log begins with a 64-byte header:
  *
  *   Offset  Size  Contents
  *        0     8  LOG_MAGIC, which identifies the format
@@ -1361,7 +1367,8 @@ static void error_format(char message[MESSAGE_TEXT_MAX], enum error error,
  * a record from another cluster is never mistaken for one of ours.
  */
 
-#define LOG_MAGIC          "estoraj3"
+#define LOG_MAGIC          "estoraj3" /* The last character is DISK_FORMAT. */
+#define LOG_MAGIC_SIZE     8
 #define LOG_HEADER_SIZE    64
 #define RECORD_HEADER_SIZE 32
 #define CHUNK_KEY_SIZE     12 /* The key of a chunk; see "Large values". */
@@ -1822,6 +1829,7 @@ static int log_write_at(struct log *log, const void *data, size_t len,
 /* ---- The log's header. */
 
 struct log_header {
+    unsigned format;
     uint64_t cluster_id;
     unsigned partition_id;
     uint64_t compaction_horizon, synced_version;
@@ -1829,7 +1837,9 @@ struct log_header {
 
 enum log_header_result {
     LOG_HEADER_VALID,
-    LOG_HEADER_BLANK, /* The machine went down before the first sync. */
+    LOG_HEADER_MAGIC_ONLY,
+    LOG_HEADER_BLANK, /* Nothing, or zeros from a torn write. */
+    LOG_HEADER_OTHER_FORMAT,
     LOG_HEADER_CORRUPT
 };
 
@@ -1847,24 +1857,37 @@ static int log_write_header(struct log *log) {
 
 static enum log_header_result log_read_header(int fd,
                                               struct log_header *header) {
-    uint8_t bytes[LOG_HEADER_SIZE];
+    static const uint8_t zeros[LOG_HEADER_SIZE],
+        magic_only[LOG_HEADER_SIZE] = LOG_MAGIC;
+    uint8_t bytes[LOG_HEADER_SIZE] = {0};
+    ssize_t len = pread(fd, bytes, sizeof bytes, 0);
 
-    if (file_read_at(fd, bytes, sizeof bytes, 0) < sizeof bytes)
+    if (len < 0)
+        return LOG_HEADER_CORRUPT;
+    if (memcmp(bytes, zeros, sizeof bytes) == 0)
         return LOG_HEADER_BLANK;
+    if (memcmp(bytes, magic_only, sizeof bytes) == 0)
+        return LOG_HEADER_MAGIC_ONLY;
+
+    uint8_t format_digit = bytes[LOG_MAGIC_SIZE - 1];
+    if (memcmp(bytes, LOG_MAGIC, LOG_MAGIC_SIZE - 1) != 0 ||
+        !isdigit(format_digit))
+        return LOG_HEADER_CORRUPT;
+    header->format = (unsigned)(format_digit - '0');
+    if (header->format != DISK_FORMAT)
+        return LOG_HEADER_OTHER_FORMAT;
+    if (len < LOG_HEADER_SIZE || get64(bytes + 56) != checksum(bytes, 56, 0))
+        return LOG_HEADER_CORRUPT;
     header->cluster_id = get64(bytes + 8);
     header->partition_id = get32(bytes + 16);
     header->compaction_horizon = get64(bytes + 24);
     header->synced_version = get64(bytes + 32);
-
-    bool has_magic = memcmp(bytes, LOG_MAGIC, 8) == 0;
-    if (has_magic && get64(bytes + 56) == checksum(bytes, 56, 0))
-        return LOG_HEADER_VALID;
-    return header->cluster_id == 0 ? LOG_HEADER_BLANK : LOG_HEADER_CORRUPT;
+    return LOG_HEADER_VALID;
 }
 
 /* ---- Appending and reading. */
 
-/* Initialize an empty log. Its file is created by the first append. */
+/* Initialize an empty log. The first append opens its file. */
 static void log_init(struct log *log, unsigned partition_id,
                      const char *extension) {
     *log = (struct log){.partition_id = partition_id,
@@ -1894,12 +1917,22 @@ static void log_reset_index(struct log *log) {
     log->orphans.newest = NULL;
 }
 
+/* Turn an open file whose first write has failed into an empty log again. */
+static void log_remove_torn_header(const struct log *log) {
+    off_t size = node->has_joined_cluster ? 0 : LOG_MAGIC_SIZE;
+
+    if (lseek(log->fd, 0, SEEK_END) > size && ftruncate(log->fd, size) != 0)
+        server_log("warning", "cannot truncate %s: %s", log->name,
+                   strerror(errno));
+}
+
 /* Open the file of an empty log and write its header. Return 0 or an errno. */
 static int log_start_file(struct log *log) {
     int error = log_write_header(log);
 
     log->is_name_unsynced = true;
     if (error != 0 && log->fd >= 0) {
+        log_remove_torn_header(log);
         close(log->fd);
         log->fd = -1;
     }
@@ -2322,80 +2355,97 @@ static void jobs_collect(void) {
  * This happens at startup and after a truncation. The synced version in the
  * header tells us what an unreadable record means. If the record was never
  * synced, it is a torn write from a power failure, and we truncate the log
- * there. Otherwise the disk has lost data. In that case we do not start, unless
- * the operator has passed -acceptDamage. */
+ * there. Otherwise the disk has lost data, and we do not start. Repairs are
+ * left to the operator, who can run -salvage. */
+
+#define SALVAGE_ADVICE                                                   \
+    "restore the directory from a backup, or run estoraje -dataPath %s " \
+    "-salvage, which keeps whatever is readable"
 
 static void NORETURN exit_corrupt_log(const struct log *log, uint64_t offset) {
+    const char *path = node->flags.data_path;
+
     exit_with(EXIT_FAILURE,
-              "%s/%s is corrupt at byte %" PRIu64
-              "; if other replicas are healthy, move the file away and this "
-              "node will fetch a new copy; otherwise restore it from a backup, "
-              "or start with -acceptDamage to skip the unreadable records",
-              node->flags.data_path, log->name, offset);
+              "%s/%s is corrupt at byte %" PRIu64 "; " SALVAGE_ADVICE, path,
+              log->name, offset, path);
 }
 
-/* Rename a file that has no header, in case the operator wants to look at
- * it. */
-static void recovery_set_aside(struct log *log) {
-    char new_name[16];
-
-    close(log->fd);
-    log->fd = -1;
-    snprintf(new_name, sizeof new_name, "%03u.lost", log->partition_id);
-    server_log("warning",
-               "%s was never synced and has no header; renamed it to %s",
-               log->name, new_name);
-    rename(log->name, new_name);
+static void NORETURN exit_other_format(const char *name, unsigned format) {
+    exit_with(EXIT_FAILURE,
+              "%s/%s has disk format %u, but this program uses format %d; run "
+              "the version of estoraje that wrote it",
+              node->flags.data_path, name, format, DISK_FORMAT);
 }
 
-/* Open a log's file and read its header. If there is no usable file, log->fd
- * stays -1. Exit if the file is corrupt or belongs somewhere else. */
-static void recovery_open(struct log *log) {
-    struct log_header header;
+static void exit_if_foreign_log(const struct log *log,
+                                const struct log_header *header) {
+    if (header->cluster_id != node->cluster.id ||
+        header->partition_id != log->partition_id)
+        exit_with(EXIT_FAILURE,
+                  "%s/%s belongs to another cluster or partition; restore it "
+                  "and the file \"node\" from the same backup",
+                  node->flags.data_path, log->name);
+}
 
+/* Open a log's file for reading and writing. Return false if it is missing. */
+static bool log_open_existing(struct log *log) {
     log->fd = open(log->name, O_RDWR | O_CLOEXEC);
-    if (log->fd < 0 && errno == ENOENT)
-        return;
-    if (log->fd < 0)
+    if (log->fd < 0 && errno != ENOENT)
         exit_with(EXIT_FAILURE, "cannot open %s/%s: %s", node->flags.data_path,
                   log->name, strerror(errno));
-
-    switch (log_read_header(log->fd, &header)) {
-    case LOG_HEADER_VALID:
-        if (header.cluster_id != node->cluster.id ||
-            header.partition_id != log->partition_id)
-            exit_with(EXIT_FAILURE,
-                      "%s/%s belongs to another cluster or partition; restore "
-                      "it and the file \"node\" from the same backup",
-                      node->flags.data_path, log->name);
-        log->compaction_horizon = header.compaction_horizon;
-        log->synced_version = header.synced_version;
-        break;
-    case LOG_HEADER_BLANK:
-        recovery_set_aside(log);
-        break;
-    case LOG_HEADER_CORRUPT:
-        if (!node->flags.accept_damage)
-            exit_corrupt_log(log, 0);
-        log->synced_version = UINT64_MAX; /* Any record may have been synced. */
-        break;
-    }
+    return log->fd >= 0;
 }
 
-/* Advance a scan from a corrupt record to the next plausible record that is
- * newer than `version`, or to the end. */
-static void scan_skip_corruption(struct scan *scan, uint64_t version) {
-    struct record record;
+/* Return true if an open file with a blank header counts as an empty log.
+ *
+ * In a cluster, a blank header in front of other data is normally a first write
+ * that was torn by a power failure. It could also be a disk error, so we accept
+ * it only if there are other replicas. */
+static bool log_may_be_blank(const struct log *log) {
+    if (!node->is_identity_saved)
+        return true;
+    if (!node->has_joined_cluster && node_is_standalone())
+        return false;
+    return node->cluster.replication_factor > 1 ||
+           lseek(log->fd, 0, SEEK_END) == 0;
+}
 
-    scan->offset += RECORD_HEADER_SIZE;
-    for (; scan->offset < scan->end; scan->offset++) {
-        if (!record_decode_prefix(scan_peek(scan, RECORD_PREFIX_MAX), &record))
-            continue;
-        if (record.version > version &&
-            record.encoded.len <= scan->end - scan->offset)
-            return;
+/* Open a log's file and read its header. If the log is empty, log->fd stays -1.
+ * Exit if the file is missing, corrupt or from somewhere else. */
+static void recovery_open(struct log *log) {
+    const char *path = node->flags.data_path;
+    struct log_header header;
+
+    if (!log_open_existing(log)) {
+        if (!node->is_identity_saved)
+            return; /* This is our first start. */
+        exit_with(EXIT_FAILURE, "%s/%s is missing; " SALVAGE_ADVICE, path,
+                  log->name, path);
     }
-    scan->offset = scan->end;
+    switch (log_read_header(log->fd, &header)) {
+    case LOG_HEADER_VALID:
+        exit_if_foreign_log(log, &header);
+        log->compaction_horizon = header.compaction_horizon;
+        log->synced_version = header.synced_version;
+        return;
+    case LOG_HEADER_OTHER_FORMAT:
+        exit_other_format(log->name, header.format);
+    case LOG_HEADER_CORRUPT:
+        exit_corrupt_log(log, 0);
+    case LOG_HEADER_BLANK:
+        if (!log_may_be_blank(log))
+            exit_corrupt_log(log, 0);
+        break;
+    case LOG_HEADER_MAGIC_ONLY:
+        break;
+    }
+    if (lseek(log->fd, 0, SEEK_END) > LOG_MAGIC_SIZE) {
+        server_log("warning", "truncating a torn write: file=%s offset=0",
+                   log->name);
+        log_remove_torn_header(log);
+    }
+    close(log->fd);
+    log->fd = -1;
 }
 
 /* Truncate the file after the last record that has been indexed. */
@@ -2409,54 +2459,20 @@ static void recovery_truncate(struct log *log) {
         log->io_error = error;
 }
 
-/* Turn the corrupt bytes from log->size up to the scan's offset into a harmless
- * record: a tombstone for the empty key, with those bytes as its value. Rewind
- * the scan, so that it reads the new record next. */
-static void recovery_write_filler(struct log *log, struct scan *scan) {
-    struct record filler = {.kind = RECORD_TOMBSTONE,
-                            .version = log->last_version + 1};
-    struct buf encoded = {0};
-    uint64_t size = scan->offset - log->size;
-
-    /* A long gap takes several fillers. Leave space for the next one's
-     * header. */
-    if (size > RECORD_MAX)
-        size = RECORD_MAX - RECORD_HEADER_SIZE;
-    scan->offset = log->size;
-    filler.value = slice_skip(scan_peek(scan, size), RECORD_HEADER_SIZE);
-    filler.value.len = size - RECORD_HEADER_SIZE;
-    record_encode(&encoded, &filler);
-    if (log_write_at(log, encoded.data, encoded.len, log->size) != 0)
-        exit_with(EXIT_FAILURE, "cannot write to %s/%s", node->flags.data_path,
-                  log->name);
-    buf_free(&encoded);
-    scan->buffer->len = 0; /* The buffered bytes are out of date. */
-}
-
-/* Deal with an unreadable or missing record at log->size. */
+/* Deal with an unreadable or missing record at log->size, and end the scan. */
 static void recovery_handle_bad_record(struct log *log, struct scan *scan) {
     bool is_torn_write = log->last_version >= log->synced_version;
 
-    /* After startup we only rescan logs that the leader can repair. */
-    bool may_drop = node->flags.accept_damage || node->recovery.is_startup_done;
-    if (!is_torn_write && !may_drop)
+    /* After startup, we only rescan a log that the leader is about to
+     * refill. */
+    if (!is_torn_write && !node->recovery.is_startup_done)
         exit_corrupt_log(log, log->size);
-
-    /* A replicated log must not have gaps, so only a standalone node can keep
-     * the records that come after the corruption. */
-    if (is_torn_write || node->has_joined_cluster)
-        scan->offset = scan->end;
-    else
-        scan_skip_corruption(scan, log->last_version);
-
-    server_log("warning", "%s: file=%s offset=%" PRIu64 " bytes=%" PRIu64,
-               is_torn_write ? "truncating a torn write"
-                             : "dropping corrupt records",
-               log->name, log->size, scan->offset - log->size);
-    if (scan->offset >= scan->end)
-        recovery_truncate(log);
-    else
-        recovery_write_filler(log, scan);
+    server_log("warning",
+               "truncating %s: file=%s offset=%" PRIu64 " bytes=%" PRIu64,
+               is_torn_write ? "a torn write" : "a corrupt record", log->name,
+               log->size, scan->end - log->size);
+    recovery_truncate(log);
+    scan->offset = scan->end;
 }
 
 /* Index more of a log until the deadline. Return true if the log is done. */
@@ -3166,6 +3182,7 @@ static void conns_set_limit(void) {
  *   Offset  Size  Contents
  *        0     4  length of the body
  *        4     1  enum message_type
+ *        5     1  PEER_PROTOCOL
  *        6     2  partition id
  *        8     8  epoch
  *       16    24  three arguments, which struct message names for each type
@@ -3211,6 +3228,7 @@ enum {
  * way, the unused arguments are certain to be zero. */
 struct message {
     enum message_type type;
+    unsigned protocol; /* Set only in a message that was received. */
     union {
         unsigned partition_id;
         unsigned link_kind; /* HELLO uses the same bytes for this. */
@@ -3261,7 +3279,8 @@ static void message_send(struct conn *link, const struct message *message) {
     uint8_t *header = buf_extend(&link->out, MESSAGE_HEADER_SIZE);
 
     put32(header, (uint32_t)message->body.len);
-    put16(header + 4, (uint16_t)message->type);
+    header[4] = (uint8_t)message->type;
+    header[5] = PEER_PROTOCOL;
     put16(header + 6, (uint16_t)message->partition_id);
     put64(header + 8, message->epoch);
     for (int i = 0; i < MESSAGE_ARGS; i++)
@@ -3284,6 +3303,7 @@ static enum parse_result message_receive(struct conn *link,
         return PARSE_INCOMPLETE;
     size_t body_len = get32(input.data);
     message->type = input.data[4];
+    message->protocol = input.data[5];
     message->partition_id = get16(input.data + 6);
     message->epoch = get64(input.data + 8);
     for (int i = 0; i < MESSAGE_ARGS; i++)
@@ -3436,20 +3456,26 @@ static void ring_compute(struct ring *ring, const struct view *view) {
 
 /* ---- The text format. */
 
+#define VIEW_FORMAT 2
+
 /* Append the words with which both a view and the file "node" begin. */
-static void cluster_format(struct buf *out, const struct cluster *cluster) {
-    buf_printf(out, "estoraje 2 %" PRIx64 " %" PRIx64 " %" PRIx64 " %u %u ",
-               cluster->id, cluster->hash_secret[0], cluster->hash_secret[1],
-               cluster->replication_factor, cluster->partition_count);
+static void cluster_format(struct buf *out, unsigned format,
+                           const struct cluster *cluster) {
+    buf_printf(out, "estoraje %u %" PRIx64 " %" PRIx64 " %" PRIx64 " %u %u ",
+               format, cluster->id, cluster->hash_secret[0],
+               cluster->hash_secret[1], cluster->replication_factor,
+               cluster->partition_count);
 }
 
 /* Parse those words. Return their length, or 0 if they are malformed. */
-static int cluster_parse(const char *text, struct cluster *cluster) {
+static int cluster_parse(const char *text, unsigned *format,
+                         struct cluster *cluster) {
     int len = 0;
 
-    sscanf(text, "estoraje 2 %" SCNx64 " %" SCNx64 " %" SCNx64 " %u %u %n",
-           &cluster->id, &cluster->hash_secret[0], &cluster->hash_secret[1],
-           &cluster->replication_factor, &cluster->partition_count, &len);
+    sscanf(text, "estoraje %u %" SCNx64 " %" SCNx64 " %" SCNx64 " %u %u %n",
+           format, &cluster->id, &cluster->hash_secret[0],
+           &cluster->hash_secret[1], &cluster->replication_factor,
+           &cluster->partition_count, &len);
     return len;
 }
 
@@ -3465,7 +3491,7 @@ static bool cluster_equals(const struct cluster *a, const struct cluster *b) {
 }
 
 static void view_format(struct buf *out, const struct view *view) {
-    cluster_format(out, &view->cluster);
+    cluster_format(out, VIEW_FORMAT, &view->cluster);
     buf_printf(out, "%" PRIu64 "\n", view->number);
     for (unsigned slot = 0; slot < NODES_MAX; slot++) {
         const struct member *member = &view->members[slot];
@@ -3535,10 +3561,10 @@ static const char *next_line(const char *line) {
 
 /* Parse a string into a zeroed view. Return false if it is malformed. */
 static bool view_parse_string(const char *text, struct view *view) {
-    unsigned set_count = 0;
+    unsigned format = 0, set_count = 0;
 
-    text += cluster_parse(text, &view->cluster);
-    if (!cluster_is_valid(&view->cluster))
+    text += cluster_parse(text, &format, &view->cluster);
+    if (format != VIEW_FORMAT || !cluster_is_valid(&view->cluster))
         return false;
     if (sscanf(text, "%" SCNu64, &view->number) != 1)
         return false;
@@ -3571,7 +3597,7 @@ static struct view *view_parse(struct slice text) {
     return NULL;
 }
 
-/* ---- The files "view" and "node". */
+/* ---- Files in the data directory. */
 
 enum durability { UNSYNCED, SYNCED };
 
@@ -3643,7 +3669,7 @@ static void view_save(const struct view *view) {
 static void identity_save(const char *state) {
     struct buf text = {0};
 
-    cluster_format(&text, &node->cluster);
+    cluster_format(&text, DISK_FORMAT, &node->cluster);
     buf_printf(&text, "%" PRIx64 " %s\n", node->self.directory_id, state);
     buf_printf(&text, "%" PRIx64 "\n", checksum(text.data, text.len, 0));
     int error = file_replace("node", buf_slice(&text), SYNCED);
@@ -3651,6 +3677,34 @@ static void identity_save(const char *state) {
     if (error != 0)
         exit_cannot_write("node", error);
     node->is_identity_saved = true;
+}
+
+/* Create the file of an empty log, unless the file exists and has contents. */
+static void log_create_file(const char *name, bool needs_magic) {
+    int fd = open(name, O_WRONLY | O_CREAT | O_CLOEXEC, 0666);
+    int error = fd < 0 ? errno : 0;
+
+    if (error == 0 && needs_magic && lseek(fd, 0, SEEK_END) == 0) {
+        error = file_write_at(fd, LOG_MAGIC, LOG_MAGIC_SIZE, 0);
+        if (error == 0 && fsync(fd) != 0)
+            error = errno;
+    }
+    if (error != 0)
+        exit_cannot_write(name, error);
+    close(fd);
+}
+
+/* Create all missing logs, and then save the identity, which promises that they
+ * exist. */
+static void directory_initialize(void) {
+    bool needs_magic = !node->has_joined_cluster && node_is_standalone();
+
+    for (unsigned i = 0; i < node->partition_count; i++)
+        log_create_file(node->partitions[i].log.name, needs_magic);
+    if (fsync(node->disk.directory_fd) != 0)
+        exit_cannot_write(".", errno);
+    identity_save(node->has_joined_cluster ? IDENTITY_JOINED
+                                           : IDENTITY_STANDALONE);
 }
 
 /* ----------------------------------------------------- Heartbeats and leases
@@ -3697,7 +3751,7 @@ static void identity_save(const char *state) {
 #define LEASE_GRANT_MS        (LEASE_MS + LEASE_MS / 10)
 #define RECONNECT_MS          40
 #define DATA_LINK_FALLBACK_MS 1000
-#define REJECTION_QUIET_MS    75000 /* See link_warn_of_rejection(). */
+#define REJECTION_QUIET_MS    75000 /* See link_note_mismatch(). */
 
 /* ---- Failure detection. */
 
@@ -3748,6 +3802,7 @@ static void peer_note_reply(struct peer *peer) {
     if (data_link != NULL && data_link->is_established)
         heard_runtime = data_link->last_received_runtime;
     peer->has_exited = false;
+    peer->mismatch[0] = '\0';
     if (node->runtime > heard_runtime + HEARTBEAT_MS)
         return;
     if (heard_runtime > peer->last_heard_runtime + STALL_MS)
@@ -3780,6 +3835,16 @@ static void peer_handle_closed_port(unsigned slot) {
     peer->endpoint.address_len = 0;
 }
 
+/* Write what is wrong with an unreachable peer and what to do about it. */
+static void peer_describe_failure(char text[MESSAGE_TEXT_MAX], unsigned slot) {
+    const char *mismatch = node->peers[slot].mismatch;
+
+    snprintf(text, MESSAGE_TEXT_MAX, "node %s %s", member_name(slot),
+             mismatch[0] != '\0'
+                 ? mismatch
+                 : "is unreachable; start it or check the network");
+}
+
 /* Log a peer's health if it has changed since the last call. */
 static void peer_announce_health(unsigned slot) {
     struct peer *peer = &node->peers[slot];
@@ -3793,9 +3858,12 @@ static void peer_announce_health(unsigned slot) {
     peer->announced_health = health;
     switch (health) {
     case HEALTH_FAILED:
-        server_log("warning", "node %s is unreachable: %s", name,
-                   peer->has_exited ? "its port is closed"
-                                    : "no heartbeat reply for a second");
+        if (peer->mismatch[0] != '\0')
+            server_log("warning", "node %s %s", name, peer->mismatch);
+        else
+            server_log("warning", "node %s is unreachable: %s", name,
+                       peer->has_exited ? "its port is closed"
+                                        : "no heartbeat reply for a second");
         break;
     case HEALTH_SLOW:
         server_log("warning", "node %s is slow: %s", name,
@@ -4030,23 +4098,50 @@ static void link_attach(struct conn *link) {
         node->peers[remote->slot].links[LINK_DATA] = link;
 }
 
-/* A rejected node retries many times a second, so we log only the first
+/* Remember why we are rejecting a message, so that we do not blame the network
+ * for it. A rejected node retries many times a second, so we log only the first
  * rejection after a quiet period. */
-static void link_warn_of_rejection(void) {
-    if (node->now >= node->stats.hello_rejected_at + REJECTION_QUIET_MS)
-        server_log("warning",
-                   "rejected a connection from a node that belongs to another "
-                   "cluster or has a different -secretFile");
-    node->stats.hello_rejected_at = node->now;
+static void link_note_mismatch(const struct conn *link,
+                               const struct message *message,
+                               const char *mismatch) {
+    unsigned slot = link->remote.slot;
+
+    if (message->type == MESSAGE_HELLO && message->hello.from_incarnation != 0)
+        slot =
+            view_find_incarnation(node->view, message->hello.from_incarnation);
+    if (slot != NO_SLOT)
+        snprintf(node->peers[slot].mismatch, MISMATCH_TEXT_MAX, "%s", mismatch);
+    if (node->now >= node->stats.next_mismatch_warning_at)
+        server_log("warning", "rejected a connection from a node that %s",
+                   mismatch);
+    node->stats.next_mismatch_warning_at = node->now + REJECTION_QUIET_MS;
+}
+
+/* Return false if a message is from an incompatible version of this program. */
+static bool link_check_protocol(const struct conn *link,
+                                const struct message *message) {
+    char mismatch[MISMATCH_TEXT_MAX];
+
+    if (message->protocol == PEER_PROTOCOL)
+        return true;
+    snprintf(mismatch, sizeof mismatch,
+             "uses peer protocol %u instead of %d; run the same version of "
+             "estoraje on all nodes",
+             message->protocol, PEER_PROTOCOL);
+    link_note_mismatch(link, message, mismatch);
+    return false;
 }
 
 /* Handle the first message on an inbound link. Return false to reject it. */
 static bool handle_hello(struct conn *link, const struct message *message) {
     struct remote *remote = &link->remote;
 
-    if (message->type != MESSAGE_HELLO || message->link_kind >= LINK_KINDS ||
-        message->hello.token != cluster_token()) {
-        link_warn_of_rejection();
+    if (message->type != MESSAGE_HELLO || message->link_kind >= LINK_KINDS)
+        return false;
+    if (message->hello.token != cluster_token()) {
+        link_note_mismatch(link, message,
+                           "has a different -secretFile or cluster id; give "
+                           "all nodes the same secret");
         return false;
     }
     /* A link that was meant for our previous incarnation must not be used, or
@@ -4890,12 +4985,22 @@ static void leader_start_stream(struct partition *partition,
     message_send(progress->link, &message);
 }
 
-/* Delete a partition's log file and start over with an empty log. */
-static void partition_discard_log(struct partition *partition) {
-    unlink(partition->log.name);
-    log_close(&partition->log);
-    log_init(&partition->log, partition->id, "log");
+/* Replace a partition's log with an empty one. Return false on failure, in
+ * which case the log keeps its contents and counts as broken. */
+static bool partition_discard_log(struct partition *partition) {
+    struct log *log = &partition->log;
+
+    /* Unlike truncating, replacing the file is safe while a job is using it. */
+    int error =
+        log->fd >= 0 ? file_replace(log->name, empty_slice, UNSYNCED) : 0;
+    if (error != 0) {
+        log->io_error = error;
+        return false;
+    }
+    log_close(log);
+    log_init(log, partition->id, "log");
     partition->is_log_verified = false;
+    return true;
 }
 
 /* Return the reason why a follower cannot keep any part of its log. */
@@ -4920,8 +5025,8 @@ static void follower_start_resync(struct partition *partition,
             "last_version=" VERSION_FORMAT " leader_horizon=" VERSION_FORMAT,
             partition->id, log_resync_reason(log),
             VERSION_ARGS(log->last_version), VERSION_ARGS(leader_horizon));
-    partition_discard_log(partition);
-    partition->log.compaction_horizon = leader_horizon;
+    if (partition_discard_log(partition))
+        partition->log.compaction_horizon = leader_horizon;
     partition->follower.next_fetch_at = node->now + FETCH_BACKOFF_MS;
 }
 
@@ -6169,8 +6274,7 @@ static void identity_update(void) {
     if (is_first_join)
         node->has_joined_cluster = true;
     if (is_first_join || !node->is_identity_saved)
-        identity_save(node->has_joined_cluster ? IDENTITY_JOINED
-                                               : IDENTITY_STANDALONE);
+        directory_initialize();
 }
 
 /* Return true if `view` should replace the current view. */
@@ -6595,12 +6699,12 @@ static void request_respond(struct request *request, struct result result) {
     request->origin = NULL;
 }
 
-/* End a request with an error. `slot` is the node at fault, or NO_SLOT. */
+/* End a request with an error. See error_format() for `detail`. */
 static void request_fail(struct request *request, enum error error,
-                         unsigned slot) {
+                         const char *detail) {
     char message[MESSAGE_TEXT_MAX];
 
-    error_format(message, error, slot != NO_SLOT ? member_name(slot) : "");
+    error_format(message, error, detail);
     request_respond(request,
                     (struct result){.status = error_table[error].status,
                                     .body = slice_of(message)});
@@ -6824,7 +6928,7 @@ static void list_execute(struct partition *partition, struct request *request,
             entry->kind == RECORD_CHUNK)
             continue;
         if (!log_read(log, entry, PREFIX_ONLY, &node->read_buffer, &record)) {
-            request_fail(request, ERR_UNAVAILABLE, NO_SLOT);
+            request_fail(request, ERR_UNAVAILABLE, "");
             buf_free(&lines);
             return;
         }
@@ -7070,7 +7174,7 @@ static void request_complete(struct partition *partition,
         bool is_full = outcome->error == ERR_DISK_FULL;
 
         request_fail(request, outcome->error,
-                     is_full ? outcome->full_disk_slot : NO_SLOT);
+                     is_full ? member_name(outcome->full_disk_slot) : "");
     } else if (outcome->entry.size == 0) {
         request_respond(request, result);
     } else if (log_read(&partition->log, &outcome->entry, WHOLE_RECORD,
@@ -7081,7 +7185,7 @@ static void request_complete(struct partition *partition,
                !request_is_from_peer(request)) {
         request->state = REQUEST_NEW;
     } else {
-        request_fail(request, ERR_CORRUPT_VALUE, NO_SLOT);
+        request_fail(request, ERR_CORRUPT_VALUE, "");
     }
 }
 
@@ -7099,13 +7203,16 @@ partition_find_unreachable_replica(const struct partition *partition) {
 static void request_give_up(const struct partition *partition,
                             struct request *request) {
     unsigned unreachable_slot = partition_find_unreachable_replica(partition);
+    char detail[MESSAGE_TEXT_MAX];
 
-    if (!request_can_retry(request))
-        request_fail(request, ERR_OUTCOME_UNKNOWN, NO_SLOT);
-    else if (unreachable_slot != NO_SLOT)
-        request_fail(request, ERR_REPLICA_UNREACHABLE, unreachable_slot);
-    else
-        request_fail(request, ERR_UNAVAILABLE, NO_SLOT);
+    if (!request_can_retry(request)) {
+        request_fail(request, ERR_OUTCOME_UNKNOWN, "");
+    } else if (unreachable_slot != NO_SLOT) {
+        peer_describe_failure(detail, unreachable_slot);
+        request_fail(request, ERR_REPLICA_UNREACHABLE, detail);
+    } else {
+        request_fail(request, ERR_UNAVAILABLE, "");
+    }
 }
 
 /* Advance a request as far as possible. It is done when its origin is NULL.
@@ -7777,13 +7884,12 @@ static void render_etcd_problems(struct buf *out) {
 static void render_node_problem(struct buf *out, unsigned slot) {
     const char *name = member_name(slot);
     const char *disk_problem = node->peers[slot].report.disk_problem;
+    char failure[MESSAGE_TEXT_MAX];
 
     switch (node_health(slot)) {
     case HEALTH_FAILED:
-        buf_printf(
-            out,
-            "degraded: node %s is unreachable; start it or check the network\n",
-            name);
+        peer_describe_failure(failure, slot);
+        buf_printf(out, "degraded: %s\n", failure);
         return;
     case HEALTH_SLOW:
         buf_printf(out,
@@ -8096,10 +8202,10 @@ static bool node_is_isolated(void) {
     return true;
 }
 
-/* Check that this node meets a requirement. Set *detail if the error has
+/* Check that this node meets a requirement. Fill in `detail` if the error has
  * one. */
 static enum error node_check_requirement(enum requirement requirement,
-                                         const char **detail) {
+                                         char detail[MESSAGE_TEXT_MAX]) {
     if (requirement == NEEDS_NOTHING)
         return ERR_NONE;
     if (!node->recovery.is_startup_done)
@@ -8116,7 +8222,7 @@ static enum error node_check_requirement(enum requirement requirement,
     unsigned missing_slot = node_find_missing_replica();
     if (missing_slot == NO_SLOT)
         return node->has_been_ready ? ERR_ISOLATED : ERR_CATCHING_UP;
-    *detail = member_name(missing_slot);
+    peer_describe_failure(detail, missing_slot);
     return ERR_REPLICA_UNREACHABLE;
 }
 
@@ -8334,14 +8440,14 @@ static void read_stale(struct request *request) {
     bool has_no_copy = partition->state == PARTITION_UNASSIGNED &&
                        request->outcome.status == 404;
     if (has_no_copy || !partition->log.is_indexed) {
-        request_fail(request, ERR_NO_LOCAL_COPY, NO_SLOT);
+        request_fail(request, ERR_NO_LOCAL_COPY, "");
         return;
     }
     request_complete(partition, request);
 
     /* The value is corrupt, and we must not ask another replica. */
     if (request->origin != NULL)
-        request_fail(request, ERR_CORRUPT_VALUE, NO_SLOT);
+        request_fail(request, ERR_CORRUPT_VALUE, "");
 }
 
 /* Start reading or writing the client's key, or the next chunk of its value. */
@@ -8559,8 +8665,10 @@ static void client_execute(struct conn *conn) {
         client->route == ROUTE_PAGE ? page_find(client->http.path) : NULL;
     enum requirement requirement =
         page != NULL ? page->requirement : NEEDS_MEMBERSHIP;
-    const char *detail = "";
-    enum error error = node_check_requirement(requirement, &detail);
+    char detail[MESSAGE_TEXT_MAX];
+
+    detail[0] = '\0';
+    enum error error = node_check_requirement(requirement, detail);
 
     if (!client->is_body_complete && !http_has_value(&client->http))
         error = ERR_UNEXPECTED_BODY;
@@ -8779,6 +8887,7 @@ static bool client_step(struct conn *conn) {
  * The data directory contains these files:
  *
  *   NNN.log    the log of partition NNN; NNN.new while it is being compacted
+ *   NNN.bad    a corrupt log that -salvage has replaced
  *   node       this node's identity
  *   view       a copy of the latest view
  *   reserve.N  disk space that is set aside for deletes
@@ -8842,8 +8951,8 @@ static const struct flag {
      "largest value in bytes; K, M or G may follow"},
     {"secretFile", FLAG_TEXT, FIELD(secret_file), 0, NULL,
      "file with the secret for peers and for decommissioning"},
-    {"acceptDamage", FLAG_SWITCH, FIELD(accept_damage), 0, "false",
-     "start despite corrupt records, and log what is dropped"},
+    {"salvage", FLAG_SWITCH, FIELD(salvage), 0, "false",
+     "repair the data directory, report the losses and exit"},
     {"dump", FLAG_TEXT, FIELD(dump), 0, NULL,
      "print the records in this log file and exit"},
     {"debug", FLAG_SWITCH, FIELD(debug), 0, "false",
@@ -9275,9 +9384,9 @@ static void sidecar_ensure_running(struct sidecar *sidecar) {
 
 /* Parse the text that identity_save() wrote, including its state word. Return
  * false if the text is corrupt. */
-static bool identity_parse(const char *text, char state[8]) {
+static bool identity_parse(const char *text, unsigned *format, char state[8]) {
     const char *checksum_line = next_line(text);
-    int len = cluster_parse(text, &node->cluster);
+    int len = cluster_parse(text, format, &node->cluster);
 
     if (len == 0 || checksum_line == NULL)
         return false;
@@ -9306,17 +9415,21 @@ static void cluster_generate(struct cluster *cluster,
                                    : DEFAULT_PARTITIONS;
 }
 
-/* Load our identity from the file "node", or create one in a new directory. */
-static void identity_load(void) {
-    const char *path = node->flags.data_path;
+/* Load our identity from the file "node", or create one in a new directory.
+ * Return the directory's disk format. */
+static unsigned identity_load(void) {
     char text[512] = "", state[8] = "";
+    unsigned format = DISK_FORMAT;
 
     file_read_text("node", text, sizeof text);
-    if (!identity_parse(text, state)) {
+    bool is_valid = identity_parse(text, &format, state);
+    if (format != DISK_FORMAT && format != OLD_DISK_FORMAT)
+        exit_other_format("node", format);
+    if (!is_valid) {
         if (text[0] != '\0' || access("view", F_OK) == 0)
             exit_with(EXIT_FAILURE,
                       "%s/node is missing or corrupt; restore it from a backup",
-                      path);
+                      node->flags.data_path);
         node->self.directory_id = random_id();
     }
     node->has_joined_cluster = strcmp(state, IDENTITY_JOINED) == 0;
@@ -9324,16 +9437,7 @@ static void identity_load(void) {
         node->has_joined_cluster || strcmp(state, IDENTITY_STANDALONE) == 0;
     if (!node->is_identity_saved)
         cluster_generate(&node->cluster, &node->flags);
-    if (!node->has_joined_cluster)
-        return;
-
-    /* Rule 8: our previous incarnation may have just granted a lease. */
-    node->untracked_leases_until = now_ms() + LEASE_GRANT_MS;
-    if (node_is_standalone())
-        exit_with(EXIT_FAILURE,
-                  "%s belongs to a cluster; start this node with "
-                  "-initialCluster or -etcd",
-                  path);
+    return format;
 }
 
 /* Create the data directory if needed, make it the working directory, and lock
@@ -9349,6 +9453,7 @@ static bool directory_enter(const char *path) {
     return fd >= 0 && fcntl(fd, F_SETLK, &lock) == 0;
 }
 
+/* Lock the data directory, load our identity and create the partitions. */
 static void directory_open(const char *path) {
     if (!directory_enter(path))
         exit_with(EXIT_FAILURE,
@@ -9356,12 +9461,16 @@ static void directory_open(const char *path) {
                   "permissions and that no other node is using it",
                   path, strerror(errno));
     node->disk.directory_fd = open(".", O_RDONLY | O_CLOEXEC);
-    unlink("reserve"); /* Disk format 2 had a single reserve file. */
-    disk_check_space();
 
     /* An earlier process may have crashed before it synced its files' names. */
     fsync(node->disk.directory_fd);
-    identity_load();
+    unsigned format = identity_load();
+    if (node->has_joined_cluster && node_is_standalone() &&
+        !node->flags.salvage)
+        exit_with(EXIT_FAILURE,
+                  "%s belongs to a cluster; start this node with "
+                  "-initialCluster or -etcd",
+                  path);
 
     /* A new node in a cluster has no logs, and learns the number of partitions
      * from its first view. */
@@ -9369,6 +9478,205 @@ static void directory_open(const char *path) {
         partitions_create(node->cluster.partition_count);
     else
         node->recovery.is_startup_done = true;
+
+    /* The old format had no files for empty logs, and a single reserve file. */
+    if (format == OLD_DISK_FORMAT && node->is_identity_saved) {
+        unlink("reserve");
+        directory_initialize();
+    }
+    disk_check_space();
+}
+
+/* ---- Salvaging a data directory.
+ *
+ * -salvage verifies every record, including the values that recovery skips. It
+ * rewrites each log that is corrupt, and keeps the original as NNN.bad.
+ *
+ * In a cluster it keeps only the records before the first bad one, because a
+ * replicated log must have no gaps. The leader supplies the rest later. On a
+ * standalone node it keeps every record that is readable. */
+
+/* Return true if all records up to the synced version are readable. Anything
+ * wrong after that is a torn write, which recovery handles. */
+static bool salvage_is_intact(const struct log *log) {
+    struct scan scan = scan_begin(log, LOG_HEADER_SIZE, &node->read_buffer);
+    struct record record;
+    uint64_t version = 0;
+
+    while (scan_next(&scan, WHOLE_RECORD, &record) && record.version > version)
+        version = record.version;
+    return version >= log->synced_version;
+}
+
+static void salvage_append(struct log *copy, const struct record *record) {
+    int error = log_append(copy, record);
+
+    if (error != 0)
+        exit_cannot_write(copy->name, error);
+}
+
+/* Replace a value that is lost with a tombstone. Leaving the record out would
+ * bring back the key's previous value. */
+static void salvage_delete_key(struct log *copy, const struct record *lost) {
+    struct record tombstone = {
+        .kind = RECORD_TOMBSTONE, .version = lost->version, .key = lost->key};
+    struct buf key = {0}, encoded = {0};
+
+    percent_encode(&key, lost->key);
+    printf("%03u.log: dropped a corrupt value of the key /%.*s\n",
+           copy->partition_id, (int)key.len, (const char *)key.data);
+    record_encode(&encoded, &tombstone);
+    salvage_append(copy, &tombstone);
+    buf_free(&key);
+    buf_free(&encoded);
+}
+
+/* Advance a scan to the next record that has a valid prefix and is newer than
+ * `version`, and decode that prefix. Return false if there is none. */
+static bool salvage_find_record(struct scan *scan, uint64_t version,
+                                struct record *record) {
+    for (; scan->offset < scan->end; scan->offset++) {
+        if (!record_decode_prefix(scan_peek(scan, RECORD_PREFIX_MAX), record))
+            continue;
+        if (record->version > version &&
+            record->encoded.len <= scan->end - scan->offset)
+            return true;
+    }
+    return false;
+}
+
+static void salvage_report_gap(const struct log *log, uint64_t start,
+                               uint64_t end) {
+    if (end > start)
+        printf("%s: dropped %" PRIu64 " bytes at offset %" PRIu64 "\n",
+               log->name, end - start, start);
+}
+
+/* Copy every usable record of a standalone node's log. */
+static void salvage_copy_readable(const struct log *log, struct log *copy) {
+    struct scan scan = scan_begin(log, LOG_HEADER_SIZE, &node->read_buffer);
+    uint64_t gap_start = scan.offset;
+    struct record record;
+
+    while (salvage_find_record(&scan, copy->last_version, &record)) {
+        size_t size = record.encoded.len;
+        bool is_readable = record_decode(scan_peek(&scan, size), &record);
+        bool is_value =
+            record.kind == RECORD_VALUE || record.kind == RECORD_MANIFEST;
+
+        salvage_report_gap(log, gap_start, scan.offset);
+        if (is_readable && upload_can_continue(copy, &record))
+            salvage_append(copy, &record);
+        else if (is_value && record.version <= log->synced_version)
+            salvage_delete_key(copy, &record);
+        scan.offset += size;
+        gap_start = scan.offset;
+    }
+    salvage_report_gap(log, gap_start, scan.end);
+}
+
+/* Copy a replicated log up to its first bad record. */
+static void salvage_copy_prefix(const struct log *log, struct log *copy) {
+    struct scan scan = scan_begin(log, LOG_HEADER_SIZE, &node->read_buffer);
+    struct record record;
+
+    while (scan_next(&scan, WHOLE_RECORD, &record) &&
+           record.version > copy->last_version)
+        salvage_append(copy, &record);
+    salvage_report_gap(log, copy->size, log->size);
+}
+
+/* Make the copy durable and put it in the log's place. */
+static void salvage_install(const struct log *log, struct log *copy) {
+    char bad_name[16];
+
+    copy->synced_version = copy->last_version;
+    int error = log_write_header(copy);
+    if (error != 0 || fsync(copy->fd) != 0)
+        exit_cannot_write(copy->name, error != 0 ? error : errno);
+
+    /* With a link, the log never goes missing, even if we crash here. */
+    snprintf(bad_name, sizeof bad_name, "%03u.bad", log->partition_id);
+    if (link(log->name, bad_name) != 0)
+        exit_with(EXIT_FAILURE,
+                  "cannot keep the original as %s/%s: %s; move any earlier "
+                  "file of that name away",
+                  node->flags.data_path, bad_name, strerror(errno));
+    if (rename(copy->name, log->name) != 0)
+        exit_cannot_write(log->name, errno);
+    printf("%s: rewritten; the original is now %s\n", log->name, bad_name);
+}
+
+/* Replace an open log with a copy of what can be used. */
+static void salvage_rewrite(const struct log *log, bool has_header) {
+    struct log copy;
+
+    log_init(&copy, log->partition_id, "new");
+    copy.compaction_horizon = log->compaction_horizon;
+    if (!node->has_joined_cluster)
+        salvage_copy_readable(log, &copy);
+    else if (has_header)
+        salvage_copy_prefix(log, &copy);
+    else
+        salvage_report_gap(log, 0, log->size); /* Its horizon is unknown. */
+    if (!has_header)
+        printf("%s: the header was corrupt, so records may be missing\n",
+               log->name);
+    else if (copy.last_version < log->synced_version)
+        printf("%s: the last version is now " VERSION_FORMAT
+               ", but " VERSION_FORMAT " had been synced\n",
+               log->name, VERSION_ARGS(copy.last_version),
+               VERSION_ARGS(log->synced_version));
+    salvage_install(log, &copy);
+    close(copy.fd);
+    log_reset_index(&copy);
+}
+
+/* Check one log, and repair it if necessary. Return true if it was repaired. */
+static bool salvage_log(struct log *log) {
+    struct log_header header;
+    bool is_intact = false;
+
+    if (!log_open_existing(log)) {
+        log_create_file(log->name, !node->has_joined_cluster);
+        printf("%s: missing; created an empty log\n", log->name);
+        return true;
+    }
+    enum log_header_result result = log_read_header(log->fd, &header);
+    log->size = max((uint64_t)lseek(log->fd, 0, SEEK_END), LOG_HEADER_SIZE);
+    log->synced_version = UINT64_MAX; /* Unless the header says otherwise. */
+    if (result == LOG_HEADER_VALID) {
+        exit_if_foreign_log(log, &header);
+        log->compaction_horizon = header.compaction_horizon;
+        log->synced_version = header.synced_version;
+        is_intact = salvage_is_intact(log);
+    }
+    if (result == LOG_HEADER_MAGIC_ONLY ||
+        (result == LOG_HEADER_BLANK && log_may_be_blank(log)))
+        is_intact = true;
+    if (!is_intact)
+        salvage_rewrite(log, result == LOG_HEADER_VALID);
+    close(log->fd);
+    return !is_intact;
+}
+
+/* Implement -salvage. */
+static void directory_salvage(const char *path) {
+    unsigned repaired_count = 0;
+
+    if (access(path, F_OK) == 0)
+        directory_open(path);
+    if (!node->is_identity_saved)
+        exit_with(EXIT_FAILURE, "%s holds no data to salvage; check -dataPath",
+                  path);
+    for (unsigned i = 0; i < node->partition_count; i++)
+        if (salvage_log(&node->partitions[i].log))
+            repaired_count++;
+    if (fsync(node->disk.directory_fd) != 0)
+        exit_cannot_write(".", errno);
+    printf("repaired %u of %u logs\n", repaired_count, node->partition_count);
+    if (repaired_count > 0 && node->has_joined_cluster)
+        puts("the node will fetch what it lacks from the other replicas");
 }
 
 /* ---- Sockets, signals and threads. */
@@ -9463,9 +9771,12 @@ static void flags_run_command(const struct flags *flags) {
     if (flags->help)
         flags_print_help();
     else if (flags->version)
-        puts("estoraje " PROGRAM_VERSION);
+        printf("estoraje %s (disk format %d, peer protocol %d)\n",
+               PROGRAM_VERSION, DISK_FORMAT, PEER_PROTOCOL);
     else if (flags->dump != NULL)
         log_dump(flags->dump);
+    else if (flags->salvage)
+        directory_salvage(flags->data_path);
     else
         return;
     exit(fflush(stdout) == 0 ? EXIT_SUCCESS : EXIT_FAILURE);
@@ -9487,6 +9798,10 @@ static void node_start(char **argv) {
     signals_install();
     workers_start(&node->workers);
     directory_open(flags->data_path);
+
+    /* Rule 8: our previous incarnation may have just granted a lease. */
+    if (node->has_joined_cluster)
+        node->untracked_leases_until = now_ms() + LEASE_GRANT_MS;
     conns_set_limit();
     node->self.port = listener_open_or_exit(CONN_CLIENT_LISTENER, flags->port);
 
@@ -9570,7 +9885,7 @@ static void handle_member_message(struct conn *link,
 /* Handle a message from another node. Return false if the link must be
  * closed. */
 static bool handle_message(struct conn *link, const struct message *message) {
-    if (node->view == NULL)
+    if (node->view == NULL || !link_check_protocol(link, message))
         return false;
     if (link_awaits_hello(link))
         return handle_hello(link, message);

@@ -10,7 +10,8 @@
 /* Delete a corrupt log, so that the node fetches it from the other replicas. */
 static void host_delete_corrupt_file(struct host *host) {
     trace("the operator deletes %s on %s", host->corrupt_file, host->name);
-    *sim_disk_entry(&host->disk, host->corrupt_file) = NO_INODE;
+    *sim_disk_entry(&host->disk, host->corrupt_file) =
+        sim_disk_new_inode(&host->disk);
     sim_disk_sync_directory(&host->disk);
     host->corrupt_file[0] = '\0';
 }
