@@ -526,6 +526,7 @@ struct client {
     size_t body_bytes;       /* Decoded, at the front of the input buffer. */
     uint64_t expected_bytes; /* Still to come in the body or its HTTP chunk. */
     bool is_body_complete;
+    uint64_t held_since; /* 0 unless it is waiting for our startup. */
 
     /* The value that is being stored or sent. */
     uint64_t upload_id;    /* 0 unless it is a large value. */
@@ -730,9 +731,11 @@ struct etcd {
     bool is_calling;
     bool is_swap; /* The latest call tries to change the view. */
     uint64_t call_started_runtime;
-    uint64_t last_response_at, next_poll_at;
-    enum etcd_problem problem; /* As reported in our log and metrics. */
-    uint64_t view_revision;    /* etcd's own version number for the view. */
+    uint64_t next_poll_at;
+    bool is_failing;                /* The latest call failed. */
+    uint64_t first_failure_runtime; /* Of the current series of failures. */
+    bool is_down;           /* Every call has failed for ETCD_OUTAGE_MS. */
+    uint64_t view_revision; /* etcd's own version number for the view. */
 };
 
 /* The etcd process that this node runs, if any. */
@@ -761,7 +764,8 @@ struct loop {
     struct conn **conns;
     struct pollfd *polls; /* In the same order as conns. */
     unsigned conn_count, conn_limit;
-    unsigned hot_count; /* See loop_poll(). */
+    bool is_accept_paused; /* We are at the limit, and no client is idle. */
+    unsigned hot_count;    /* See loop_poll(). */
     uint64_t last_full_poll_at;
     struct conn **scheduled; /* To be visited at the end of the iteration. */
     size_t scheduled_count;
@@ -786,6 +790,7 @@ struct node {
     struct flags flags;
     char secret[256]; /* The contents of -secretFile. */
     bool sync_always;
+    uint64_t random_key[2], random_counter;
     uint64_t now; /* The time at which the current iteration began. */
 
     /* A second clock, which nearly stands still while this process is paused or
@@ -972,16 +977,30 @@ static void *array_grow(void *array, size_t count, size_t size) {
     return array;
 }
 
-/* Return an unpredictable number. Callers use 0 to mean "no id", and accept the
- * 1 in 2^64 chance of drawing it. */
-static uint64_t random_id(void) {
-    int fd = open("/dev/urandom", O_RDONLY | O_CLOEXEC);
-    uint64_t id;
+/* Read the seed for random_id(). We do this once at startup, because there may
+ * be no file descriptor to spare later. */
+static void random_seed(void) {
+    for (size_t i = 0; i < ARRAY_LENGTH(node->random_key); i++) {
+        int fd = open("/dev/urandom", O_RDONLY | O_CLOEXEC);
 
-    if (read(fd, &id, sizeof id) != sizeof id)
-        panic("cannot read /dev/urandom");
-    close(fd);
-    return id;
+        if (read(fd, &node->random_key[i], sizeof(uint64_t)) !=
+            sizeof(uint64_t))
+            exit_with(EXIT_FAILURE, "cannot read /dev/urandom: %s",
+                      strerror(errno));
+        close(fd);
+    }
+}
+
+/* Return an unpredictable number, by hashing a counter with a secret key.
+ * Callers use 0 to mean "no id", and accept the 1 in 2^64 chance of drawing
+ * it. */
+static uint64_t random_id(void) {
+    uint64_t hash[2];
+
+    node->random_counter++;
+    ring_hash(&node->random_counter, sizeof node->random_counter,
+              node->random_key, hash);
+    return hash[0];
 }
 
 /* ---- Integers on disk and on the wire, which are little-endian. */
@@ -6305,8 +6324,10 @@ static void view_adopt(struct view *view, uint64_t etcd_revision) {
     node->view = view;
     node->etcd.view_revision = etcd_revision;
     node->my_slot = view_find_incarnation(view, node->self.incarnation);
-    if (!was_member)
+    if (!was_member) {
         node->member_since = node->now;
+        node->loop.next_housekeeping_at = 0; /* This wakes waiting clients. */
+    }
 
     view_apply_members(old);
     view_announce_changes(old);
@@ -6411,32 +6432,47 @@ static struct slice json_find_string(struct slice json, const char *name) {
 
 /* ---- Calls. */
 
-/* Record whether etcd as a whole works, and log any change. */
-static void etcd_set_problem(struct etcd *etcd, enum etcd_problem problem) {
-    const struct endpoint *endpoint = &etcd->servers[etcd->current].endpoint;
+/* Record how a call has ended, and log any change. One server that is down does
+ * not make etcd as a whole unavailable. */
+static void etcd_note_result(struct etcd *etcd, enum etcd_problem problem) {
+    struct etcd_server *server = &etcd->servers[etcd->current];
+    bool has_failed = problem != ETCD_OK;
 
-    if (problem != etcd->problem)
+    if (has_failed && !etcd->is_failing)
+        etcd->first_failure_runtime = node->runtime;
+    etcd->is_failing = has_failed;
+
+    bool is_down = has_failed && node->runtime >= etcd->first_failure_runtime +
+                                                      ETCD_OUTAGE_MS;
+    if (is_down && !etcd->is_down)
+        server_log("warning",
+                   "etcd %s; nodes cannot join or be evicted until it is back",
+                   etcd_problem_texts[problem]);
+    if (!is_down && etcd->is_down)
+        server_log("info", "etcd %s", etcd_problem_texts[ETCD_OK]);
+    etcd->is_down = is_down;
+
+    /* While the cluster is starting up, some servers are not running yet. */
+    if (!node->has_been_ready && problem != ETCD_VIEW_MISSING)
+        problem = ETCD_OK;
+    if ((problem == ETCD_OK) != (server->problem == ETCD_OK))
         server_log(problem == ETCD_OK ? "info" : "warning",
-                   "etcd %s: host=%s port=%u", etcd_problem_texts[problem],
-                   endpoint->host, endpoint->port);
-    etcd->problem = problem;
+                   "the etcd member at %s:%u %s", server->endpoint.host,
+                   server->endpoint.port, etcd_problem_texts[problem]);
+    server->problem = problem;
 }
 
 /* Abandon the current call. If it was a swap, it may still have succeeded. The
  * next call will tell us. */
 static void etcd_fail_call(struct etcd *etcd, enum etcd_problem problem) {
-    struct etcd_server *server = &etcd->servers[etcd->current];
-
-    if (node->now > etcd->last_response_at + ETCD_OUTAGE_MS)
-        etcd_set_problem(etcd, problem);
+    etcd_note_result(etcd, problem);
     if (etcd->conn != NULL)
         conn_close(etcd->conn);
     etcd->is_calling = false;
     etcd->next_poll_at = node->now + ETCD_RETRY_MS;
-    server->endpoint.address_len = 0; /* Its address may have changed. */
 
-    /* While the cluster is starting up, failures are to be expected. */
-    server->problem = node->has_been_ready ? problem : ETCD_OK;
+    /* Resolve the host again, in case the server has moved. */
+    etcd->servers[etcd->current].endpoint.address_len = 0;
 }
 
 /* Choose the server for the next call. Polls visit every server in turn, so
@@ -6507,7 +6543,6 @@ static void etcd_finish_call(struct etcd *etcd, struct slice response) {
     struct view *view = etcd_parse_view(response);
 
     etcd->is_calling = false;
-    etcd->last_response_at = node->now;
     etcd->next_poll_at = node->now + ETCD_POLL_MS;
     node->planner.promote_after = node->now + PROMOTE_BATCH_MS;
     if (view == NULL && node->view == NULL)
@@ -6519,9 +6554,7 @@ static void etcd_finish_call(struct etcd *etcd, struct slice response) {
 
     bool is_ours = view != NULL &&
                    (node->view == NULL || view->cluster.id == node->cluster.id);
-    enum etcd_problem problem = is_ours ? ETCD_OK : ETCD_VIEW_MISSING;
-    etcd->servers[etcd->current].problem = problem;
-    etcd_set_problem(etcd, problem);
+    etcd_note_result(etcd, is_ours ? ETCD_OK : ETCD_VIEW_MISSING);
 
     /* If etcd was restored from a snapshot, its view may be older than ours. We
      * take its revision anyway, so that our next proposal overwrites that view.
@@ -6569,9 +6602,9 @@ static void etcd_step(struct etcd *etcd) {
     if (etcd->is_calling)
         return;
 
-    /* While etcd has a problem, we call it no more often than we poll. */
+    /* While etcd is down, we call it no more often than we poll. */
     bool is_poll_due = node->now >= etcd->next_poll_at;
-    if (etcd->problem != ETCD_OK && !is_poll_due)
+    if (etcd->is_down && !is_poll_due)
         return;
 
     bool has_proposal = plan_next_view();
@@ -6883,7 +6916,7 @@ static bool
 partition_is_transferring_leadership(const struct partition *partition) {
     const struct etcd *etcd = &node->etcd;
 
-    if (!etcd->is_calling || etcd->problem != ETCD_OK)
+    if (!etcd->is_calling || etcd->is_down)
         return false;
     if (node->runtime >= etcd->call_started_runtime + TRANSFER_PAUSE_MS)
         return false;
@@ -7260,7 +7293,10 @@ static void request_step(struct request *request) {
 static void request_start(struct request *request) {
     struct request_queue *queue = &node->requests;
 
-    request->deadline = node->now + REQUEST_TIMEOUT_MS;
+    /* Time spent waiting for this node's startup counts toward the timeout. */
+    uint64_t held_since = request->origin->client.held_since;
+    request->deadline =
+        (held_since != 0 ? held_since : node->now) + REQUEST_TIMEOUT_MS;
     request_step(request);
     if (request->origin == NULL)
         return;
@@ -8084,7 +8120,7 @@ static void render_metrics(struct buf *out) {
     render_gauge(out, "bytes", (double)report->bytes,
                  "Total size of the live records on this node.");
     render_cluster_gauges(out);
-    render_gauge(out, "etcd_up", node->etcd.problem == ETCD_OK,
+    render_gauge(out, "etcd_up", !node->etcd.is_down,
                  "1 if etcd is available or this node is standalone.");
     render_gauge(out, "disk_full", disk_is_full(),
                  "1 if writes are rejected because this node's disk is full.");
@@ -8394,7 +8430,8 @@ static enum error route_request(struct client *client) {
  * grow without bound.
  */
 
-#define LIST_PAGE_MS 1000 /* After this long, a page ends early. */
+#define STARTUP_HOLD_MS 3500 /* See client_must_wait_for_startup(). */
+#define LIST_PAGE_MS    1000 /* After this long, a page ends early. */
 
 /* ---- Starting requests. */
 
@@ -8828,18 +8865,35 @@ static bool client_read_headers(struct conn *conn) {
     return true;
 }
 
+/* Return true if a request for data should wait, because this node is about to
+ * join the cluster. The event loop steps the client again when we have joined,
+ * and once a second until then. */
+static bool client_must_wait_for_startup(struct client *client) {
+    if (node->my_slot != NO_SLOT)
+        return false;
+    if (client->route != ROUTE_KEY && client->route != ROUTE_LISTING)
+        return false;
+    if (client->held_since == 0)
+        client->held_since = node->now;
+    return node->now < client->held_since + STARTUP_HOLD_MS;
+}
+
 /* Read the body, and execute the request once there is enough of it. Return
- * false if more input is needed. */
+ * false if the client has to wait. */
 static bool client_step_body(struct conn *conn) {
-    const struct client *client = &conn->client;
+    struct client *client = &conn->client;
     enum error error = client_read_body(conn);
 
-    if (error != ERR_NONE)
+    if (error != ERR_NONE) {
         respond_size_error(conn, error, node->flags.max_value);
-    else if (client->is_body_complete || client->body_bytes == CHUNK_SIZE)
-        client_execute(conn);
-    else
+        return true;
+    }
+    if (!client->is_body_complete && client->body_bytes < CHUNK_SIZE)
         return false;
+    if (client_must_wait_for_startup(client))
+        return false;
+    client_execute(conn);
+    client->held_since = 0;
     return true;
 }
 
@@ -9788,11 +9842,12 @@ static void node_start(char **argv) {
     struct flags *flags = &node->flags;
 
     flags_parse(flags, argv + 1);
+    random_seed();
     flags_run_command(flags);
     flags_apply(flags);
     node->my_slot = NO_SLOT;
     node->now = now_ms();
-    node->etcd.last_response_at = node->now;
+
     node->planner.promote_after = node->now + PROMOTE_BATCH_MS;
     node->self.incarnation = random_id();
     signals_install();
@@ -9837,6 +9892,9 @@ static void node_start(char **argv) {
 #define COLD_AFTER_MS       1000 /* See loop_poll(). */
 #define COLD_POLL_MS        5
 #define ACCEPT_BATCH        64
+#define DISPLACE_IDLE_MS    1000 /* See listener_make_space(). */
+#define CLIENT_MEMORY_MAX   (256 * MIB)
+#define LARGE_BUFFERS_BYTES (64 * KIB)
 
 #define LINK_TIMEOUT_MS     2000 /* TCP would keep trying for minutes. */
 #define RESOLVE_AGAIN_MS    2000 /* An unreachable peer may have moved. */
@@ -9941,16 +9999,48 @@ static void client_read(struct conn *conn, short events) {
         conn->client.has_sent_eof = true;
 }
 
-/* Accept connections until there are `limit` in total. The rest have to
- * wait. */
+/* Return true if a client has sent a request and is waiting for us. */
+static bool client_is_waiting(const struct client *client) {
+    return client->has_pending_request || client->held_since != 0;
+}
+
+/* We are out of file descriptors, so disconnect the client that has been idle
+ * the longest. Otherwise idle connections could lock out everyone else. If all
+ * clients are busy, stop accepting for a while. */
+static void listener_make_space(struct loop *loop) {
+    struct conn *idlest = NULL;
+
+    for (unsigned i = 0; i < loop->conn_count; i++) {
+        struct conn *conn = loop->conns[i];
+
+        if (conn->kind != CONN_CLIENT || conn->is_dead ||
+            client_is_waiting(&conn->client))
+            continue;
+        if (idlest == NULL || conn->last_io_at < idlest->last_io_at)
+            idlest = conn;
+    }
+    if (idlest != NULL && node->now >= idlest->last_io_at + DISPLACE_IDLE_MS)
+        conn_close(idlest);
+    else
+        loop->is_accept_paused = true;
+}
+
+/* Accept waiting connections, as long as there are fewer than `limit` in
+ * all. */
 static void listener_accept(const struct conn *listener, enum conn_kind kind,
                             unsigned limit) {
-    for (int i = 0; i < ACCEPT_BATCH && node->loop.conn_count < limit; i++) {
-        int fd = accept(listener->fd, NULL, NULL);
+    for (int i = 0; i < ACCEPT_BATCH; i++) {
+        bool is_at_limit = node->loop.conn_count >= limit;
+        int fd = is_at_limit ? -1 : accept(listener->fd, NULL, NULL);
 
-        if (fd < 0)
-            return;
-        conn_schedule(conn_create(fd, kind));
+        if (fd >= 0) {
+            conn_schedule(conn_create(fd, kind));
+            continue;
+        }
+        /* Only on the first attempt do we know that a connection is waiting. */
+        if (i == 0 && (is_at_limit || is_out_of_files(errno)))
+            listener_make_space(&node->loop);
+        return;
     }
 }
 
@@ -10077,8 +10167,7 @@ static bool client_wants_input(const struct conn *conn) {
     const struct client *client = &conn->client;
     size_t unsent = conn_unsent_bytes(conn);
 
-    if (client->has_sent_eof || client->has_pending_request ||
-        client->is_paused)
+    if (client->has_sent_eof || client_is_waiting(client) || client->is_paused)
         return false;
     if (client->state != CLIENT_HEADERS && client->state != CLIENT_BODY)
         return false;
@@ -10093,8 +10182,7 @@ static short conn_wanted_events(const struct conn *conn) {
     if (conn->kind == CONN_CLIENT)
         wants_input = client_wants_input(conn);
     if (conn->kind == CONN_CLIENT_LISTENER)
-        wants_input = node->loop.conn_count < node->loop.conn_limit &&
-                      !node_is_stopping();
+        wants_input = !node->loop.is_accept_paused;
     return (short)((wants_input ? POLLIN : 0) | (wants_output ? POLLOUT : 0));
 }
 
@@ -10116,7 +10204,7 @@ static void conn_finish_iteration(struct conn *conn) {
         conn->in.consumed = conn->in.len;
     }
     bool has_work =
-        client->has_pending_request || client->is_paused || !is_flushed;
+        client_is_waiting(client) || client->is_paused || !is_flushed;
     if (conn->is_dead || (client->has_sent_eof && !has_work))
         conn_free(conn);
     else
@@ -10187,9 +10275,39 @@ static void conns_check_timeouts(struct loop *loop) {
             node->runtime > conn->last_received_runtime + LINK_TIMEOUT_MS)
             conn_close(conn);
 
-        /* Update its events, in case a listener can accept connections
-         * again. */
+        /* This resumes paused listeners and clients that wait for our
+         * startup. */
         conn_schedule(conn);
+    }
+}
+
+/* Return the memory in a connection's buffers, if it is a live client. */
+static size_t client_buffer_bytes(const struct conn *conn) {
+    if (conn->kind != CONN_CLIENT || conn->is_dead)
+        return 0;
+    return conn->in.capacity + conn->out.capacity +
+           conn->client.listing.page.capacity;
+}
+
+/* Keep the clients' buffers within CLIENT_MEMORY_MAX in total. We disconnect
+ * clients that hold large buffers, starting with the longest stalled. */
+static void clients_limit_memory(struct loop *loop) {
+    for (;;) {
+        struct conn *victim = NULL;
+        size_t total_bytes = 0;
+
+        for (unsigned i = 0; i < loop->conn_count; i++) {
+            struct conn *conn = loop->conns[i];
+            size_t bytes = client_buffer_bytes(conn);
+
+            total_bytes += bytes;
+            if (bytes >= LARGE_BUFFERS_BYTES &&
+                (victim == NULL || conn->last_io_at < victim->last_io_at))
+                victim = conn;
+        }
+        if (total_bytes <= CLIENT_MEMORY_MAX || victim == NULL)
+            return;
+        conn_close(victim);
     }
 }
 
@@ -10211,6 +10329,7 @@ static void loop_housekeeping(struct loop *loop) {
     strftime(node->http_date, sizeof node->http_date,
              "%a, %d %b %Y %H:%M:%S GMT", &utc);
     sidecar_ensure_running(&node->sidecar);
+    loop->is_accept_paused = false;
     conns_check_timeouts(loop);
     for (unsigned slot = 0; slot < NODES_MAX; slot++)
         if (node->runtime >
@@ -10274,6 +10393,7 @@ static void loop_tick(struct loop *loop) {
     loop->wants_fast_tick = false;
     if (node->now >= loop->next_housekeeping_at)
         loop_housekeeping(loop);
+    clients_limit_memory(loop);
     if (!node->recovery.is_startup_done)
         return;
 
@@ -10392,12 +10512,26 @@ static bool shutdown_has_finished_requests(const struct loop *loop) {
     return node->requests.count == 0;
 }
 
+/* Accept the clients that have already connected, and close the client port. A
+ * load balancer then fails over at once, and none of its requests is lost. */
+static void shutdown_close_listeners(struct loop *loop) {
+    for (unsigned i = 0; i < loop->conn_count; i++) {
+        struct conn *conn = loop->conns[i];
+
+        if (conn->kind == CONN_CLIENT_LISTENER) {
+            listener_accept(conn, CONN_CLIENT, loop->conn_limit);
+            conn_close(conn);
+        }
+    }
+}
+
 /* Start or continue shutting down. Return true when it is time to exit. */
 static bool shutdown_step(struct loop *loop) {
     if (!node_is_stopping()) {
         server_log("info", "stopping");
         loop->stopping_since = node->now;
         loop->next_heartbeat_at = 0; /* Refresh our report at once. */
+        shutdown_close_listeners(loop);
     }
     if (node->view == NULL || node->now > loop->stopping_since + SHUTDOWN_MS)
         return true;
