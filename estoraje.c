@@ -114,10 +114,11 @@
 #define REPLICA_SET_MAX   16 /* Replicas plus learners of one partition. */
 #define FOLLOWERS_MAX     (REPLICA_SET_MAX - 1)
 #define MESSAGE_TEXT_MAX  250 /* An error message, including its NUL. */
+#define DETAIL_TEXT_MAX   200 /* The variable part of that message. */
 #define MISMATCH_TEXT_MAX 100
 #define STATUS_LIMIT      600        /* Every HTTP status is lower than this. */
 #define READ_SIZE         (64 * KIB) /* One read from a socket or a log. */
-#define OUTPUT_MAX        (256 * KIB) /* Unsent bytes that cause backpressure. */
+#define OUTPUT_MAX        (256 * KIB) /* The threshold for backpressure. */
 
 /* The simulation defines smaller values for these four. */
 #ifndef CHUNK_SIZE
@@ -3713,17 +3714,15 @@ static void log_create_file(const char *name, bool needs_magic) {
     close(fd);
 }
 
-/* Create all missing logs, and then save the identity, which promises that they
- * exist. */
-static void directory_initialize(void) {
+/* Create all missing logs. They must be durable before the identity is saved,
+ * because from then on a missing log is an error. */
+static void logs_create_files(void) {
     bool needs_magic = !node->has_joined_cluster && node_is_standalone();
 
     for (unsigned i = 0; i < node->partition_count; i++)
         log_create_file(node->partitions[i].log.name, needs_magic);
     if (fsync(node->disk.directory_fd) != 0)
         exit_cannot_write(".", errno);
-    identity_save(node->has_joined_cluster ? IDENTITY_JOINED
-                                           : IDENTITY_STANDALONE);
 }
 
 /* ----------------------------------------------------- Heartbeats and leases
@@ -3855,10 +3854,10 @@ static void peer_handle_closed_port(unsigned slot) {
 }
 
 /* Write what is wrong with an unreachable peer and what to do about it. */
-static void peer_describe_failure(char text[MESSAGE_TEXT_MAX], unsigned slot) {
+static void peer_describe_failure(char text[DETAIL_TEXT_MAX], unsigned slot) {
     const char *mismatch = node->peers[slot].mismatch;
 
-    snprintf(text, MESSAGE_TEXT_MAX, "node %s %s", member_name(slot),
+    snprintf(text, DETAIL_TEXT_MAX, "node %s %s", member_name(slot),
              mismatch[0] != '\0'
                  ? mismatch
                  : "is unreachable; start it or check the network");
@@ -6293,7 +6292,8 @@ static void identity_update(void) {
     if (is_first_join)
         node->has_joined_cluster = true;
     if (is_first_join || !node->is_identity_saved)
-        directory_initialize();
+        identity_save(node->has_joined_cluster ? IDENTITY_JOINED
+                                               : IDENTITY_STANDALONE);
 }
 
 /* Return true if `view` should replace the current view. */
@@ -6320,6 +6320,8 @@ static void view_adopt(struct view *view, uint64_t etcd_revision) {
         node->cluster = view->cluster;
         conns_set_limit();
         partitions_create(node->cluster.partition_count);
+        if (!node->has_joined_cluster)
+            logs_create_files();
     }
     node->view = view;
     node->etcd.view_revision = etcd_revision;
@@ -7236,7 +7238,7 @@ partition_find_unreachable_replica(const struct partition *partition) {
 static void request_give_up(const struct partition *partition,
                             struct request *request) {
     unsigned unreachable_slot = partition_find_unreachable_replica(partition);
-    char detail[MESSAGE_TEXT_MAX];
+    char detail[DETAIL_TEXT_MAX];
 
     if (!request_can_retry(request)) {
         request_fail(request, ERR_OUTCOME_UNKNOWN, "");
@@ -7920,7 +7922,7 @@ static void render_etcd_problems(struct buf *out) {
 static void render_node_problem(struct buf *out, unsigned slot) {
     const char *name = member_name(slot);
     const char *disk_problem = node->peers[slot].report.disk_problem;
-    char failure[MESSAGE_TEXT_MAX];
+    char failure[DETAIL_TEXT_MAX];
 
     switch (node_health(slot)) {
     case HEALTH_FAILED:
@@ -8241,7 +8243,7 @@ static bool node_is_isolated(void) {
 /* Check that this node meets a requirement. Fill in `detail` if the error has
  * one. */
 static enum error node_check_requirement(enum requirement requirement,
-                                         char detail[MESSAGE_TEXT_MAX]) {
+                                         char detail[DETAIL_TEXT_MAX]) {
     if (requirement == NEEDS_NOTHING)
         return ERR_NONE;
     if (!node->recovery.is_startup_done)
@@ -8702,7 +8704,7 @@ static void client_execute(struct conn *conn) {
         client->route == ROUTE_PAGE ? page_find(client->http.path) : NULL;
     enum requirement requirement =
         page != NULL ? page->requirement : NEEDS_MEMBERSHIP;
-    char detail[MESSAGE_TEXT_MAX];
+    char detail[DETAIL_TEXT_MAX];
 
     detail[0] = '\0';
     enum error error = node_check_requirement(requirement, detail);
@@ -9536,7 +9538,9 @@ static void directory_open(const char *path) {
     /* The old format had no files for empty logs, and a single reserve file. */
     if (format == OLD_DISK_FORMAT && node->is_identity_saved) {
         unlink("reserve");
-        directory_initialize();
+        logs_create_files();
+        identity_save(node->has_joined_cluster ? IDENTITY_JOINED
+                                               : IDENTITY_STANDALONE);
     }
     disk_check_space();
 }

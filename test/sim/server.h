@@ -23,7 +23,6 @@
 #define fcntl(...)                     sys_fcntl(__VA_ARGS__)
 #define free(...)                      sys_free(__VA_ARGS__)
 #define freeaddrinfo(...)              sys_ignore(0, __VA_ARGS__)
-#define fstat(...)                     sys_fstat(__VA_ARGS__)
 #define fsync(...)                     sys_fsync(__VA_ARGS__)
 #define ftruncate(...)                 sys_ftruncate(__VA_ARGS__)
 #define getaddrinfo(...)               sys_getaddrinfo(__VA_ARGS__)

@@ -449,12 +449,6 @@ static int sys_posix_fallocate(int fd, off_t offset, off_t length) {
     return 0;
 }
 
-static int sys_fstat(int fd, struct stat *result) {
-    result->st_size = (off_t)inode_from_fd(fd)->size;
-    result->st_blocks = 1 << 20; /* Enough that no file appears sparse. */
-    return 0;
-}
-
 /* Half of the full disks have hit a quota, which statvfs() does not show. The
  * parity of the fault's random end time decides which half. */
 static int sys_statvfs(struct statvfs *result) {
