@@ -92,7 +92,7 @@
 
 #define PROGRAM_VERSION "2.0"
 #define DISK_FORMAT     3 /* Of the file "node" and of the logs. */
-#define OLD_DISK_FORMAT 2 /* A directory in this format is converted. */
+#define OLD_DISK_FORMAT 2 /* The same logs, but no files if empty. */
 #define PEER_PROTOCOL   1
 
 #define KIB ((size_t)1 << 10)
@@ -123,9 +123,9 @@
 /* The simulation defines smaller values for these four. */
 #ifndef CHUNK_SIZE
 #define CHUNK_SIZE        (256 * KIB) /* Larger values are split into chunks. */
-#define COMPACT_MIN_BYTES MIB         /* Less garbage is normally ignored. */
-#define UPLOAD_GRACE_MS   60000       /* Unused chunks are kept this long. */
-#define PENALTY_STEP_MS   10000       /* See peer_penalize(). */
+#define COMPACT_MIN_BYTES MIB         /* Garbage that is worth compacting. */
+#define UPLOAD_GRACE_MS   60000       /* How long unused chunks are kept. */
+#define PENALTY_STEP_MS   10000       /* The penalty for a first stall. */
 #endif
 
 #define ARRAY_LENGTH(array) (sizeof(array) / sizeof((array)[0]))
@@ -225,7 +225,7 @@ struct log_position {
     uint64_t version, offset;
 };
 
-/* A set of chunks that no key refers to; see "Large values". */
+/* An upload whose chunks no key refers to; see "Large values". */
 struct orphan {
     uint64_t upload_id;
     uint64_t orphaned_since;
@@ -294,8 +294,10 @@ struct progress {
     uint64_t next_offset;      /* The next record to stream, in our file. */
     uint64_t match_version;    /* It has acknowledged everything up to here. */
     uint64_t synced_version;   /* It has synced everything up to here. */
-    bool is_caught_up;         /* It has had every committed record. */
-    uint64_t progress_runtime; /* When it last advanced or owed nothing. */
+    bool is_caught_up;         /* Once set, commits wait for it. */
+
+    /* The last time that it made progress, or had nothing to acknowledge. */
+    uint64_t progress_runtime;
 };
 
 /* The leader's state for one epoch. It stays empty on all other nodes. */
@@ -795,8 +797,8 @@ struct node {
     uint64_t now; /* The time at which the current iteration began. */
 
     /* A second clock, which nearly stands still while this process is paused or
- * starved of CPU time. Timeouts that judge a peer, a link, etcd or the disk use
- * it, so that we do not blame them for our own delays. */
+     * starved of CPU time. Timeouts that judge a peer, a link, etcd or the disk
+     * use it, so that we do not blame them for our own delays. */
     uint64_t runtime;
 
     /* Our identity, most of which is kept in the file "node". */
@@ -812,8 +814,8 @@ struct node {
     bool has_been_ready;
     struct ring ring;
 
-    /* By slot. Our own entry holds only our report. There is an entry for
-     * NO_SLOT so that the report has a place before we have joined. */
+    /* Indexed by slot. peers[my_slot] holds our own report. The extra entry
+     * makes that index valid even while my_slot is NO_SLOT. */
     struct peer peers[NODES_MAX + 1];
 
     /* A restart, ours or a peer's, erases our record of the leases that we have
@@ -1144,7 +1146,8 @@ static bool slice_to_number(struct slice s, unsigned base, uint64_t *number) {
 /* ---- Buffers. Adding to a buffer invalidates all slices that point into
  * it. */
 
-#define IDLE_BUFFER_MAX (4 * KIB) /* An empty buffer keeps no more memory. */
+/* A buffer that is larger than this is freed when it becomes empty. */
+#define IDLE_BUFFER_MAX (4 * KIB)
 
 /* Make space for `len` more bytes, and return where they would go. */
 static uint8_t *buf_reserve(struct buf *buf, size_t len) {
@@ -1358,9 +1361,11 @@ static void error_format(char message[MESSAGE_TEXT_MAX], enum error error,
  * the file until compaction removes them.
  *
  * Every partition has a file on every node, so a missing file is always an
- * error. A log without records is an empty file. On a standalone node it
- * contains just LOG_MAGIC, so that a file that has lost its contents can be
- * told apart. Any other log begins with a 64-byte header:
+ * error. In a cluster, the file of an empty log has no contents. On a
+ * standalone node it contains LOG_MAGIC, so that we notice if a file is emptied
+ * by accident.
+ *
+ * The first write adds a 64-byte header:
  *
  *   Offset  Size  Contents
  *        0     8  LOG_MAGIC, which identifies the format
@@ -1508,8 +1513,9 @@ static void disk_check_space(void) {
     disk->free_bytes =
         (geteuid() == 0 ? fs.f_bfree : fs.f_bavail) * fs.f_frsize;
 
-    /* The headroom and the reserve exist for compaction. So we count a running
-     * copy as free, and do not compete with it for space. */
+    /* A running compaction is writing a copy of a log, which is what the
+     * headroom is for. So we count the copy's size as free, and we do not
+     * refill the reserve until the compaction has ended. */
     if (node->compaction.partition != NULL) {
         disk->free_bytes += node->compaction.copy.size;
         return;
@@ -2341,7 +2347,6 @@ static void log_finish_job(const struct job *job) {
         if (partition->id < node->recovery.next_partition)
             node->recovery.next_partition = partition->id;
     } else {
-
         log_finish_sync(log, job);
     }
 }
@@ -2416,18 +2421,22 @@ static bool log_open_existing(struct log *log) {
     return log->fd >= 0;
 }
 
-/* Return true if an open file with a blank header counts as an empty log.
- *
- * In a cluster, a blank header in front of other data is normally a first write
- * that was torn by a power failure. It could also be a disk error, so we accept
- * it only if there are other replicas. */
+/* Return true if an open file with a blank header counts as an empty log. */
 static bool log_may_be_blank(const struct log *log) {
+    /* Our first start was interrupted, so nothing has been stored yet. */
     if (!node->is_identity_saved)
         return true;
+
+    /* A standalone node's files always have the magic bytes. */
     if (!node->has_joined_cluster && node_is_standalone())
         return false;
-    return node->cluster.replication_factor > 1 ||
-           lseek(log->fd, 0, SEEK_END) == 0;
+    if (lseek(log->fd, 0, SEEK_END) == 0)
+        return true;
+
+    /* There is data after the blank header. Most likely a power failure tore
+     * the first write, but the disk could also have lost the header. We take
+     * that risk only if other replicas have the records. */
+    return node->cluster.replication_factor > 1;
 }
 
 /* Open a log's file and read its header. If the log is empty, log->fd stays -1.
@@ -2483,8 +2492,8 @@ static void recovery_truncate(struct log *log) {
 static void recovery_handle_bad_record(struct log *log, struct scan *scan) {
     bool is_torn_write = log->last_version >= log->synced_version;
 
-    /* After startup, we only rescan a log that the leader is about to
-     * refill. */
+    /* Corruption is fatal only at startup. Later scans happen during a
+     * handshake, after which the leader sends us whatever we drop here. */
     if (!is_torn_write && !node->recovery.is_startup_done)
         exit_corrupt_log(log, log->size);
     server_log("warning",
@@ -3739,9 +3748,8 @@ static void logs_create_files(void) {
  *
  *   FAILED   It has not replied for a second, or its port rejects connections,
  *            which means that its process has exited. We call it unreachable.
- *   SLOW     It reports a sync that is overdue, or it is on probation because
- *   it
- *            has stalled several times recently.
+ *   SLOW     It reports a sync that is overdue, or it is on probation
+ *            because it has stalled several times recently.
  *   GOOD     Neither of the above.
  *
  * Evictions, promotions and the status pages all rely on this one verdict.
@@ -3760,16 +3768,22 @@ static void logs_create_files(void) {
  * outdated view is sent the current one, and gets no lease until it has it.
  */
 
-#define HEARTBEAT_MS          200
-#define PEER_TIMEOUT_MS       1000
-#define STALL_MS              600 /* A longer gap between replies is a stall. */
-#define PENALTY_MAX_MS        (9 * PENALTY_STEP_MS)
-#define PROBATION_MS          (3 * PENALTY_STEP_MS) /* Above this penalty. */
+#define HEARTBEAT_MS    200
+#define PEER_TIMEOUT_MS 1000
+
+/* A longer gap between two replies counts as a stall, and earns a penalty. A
+ * peer is on probation while its penalty is above the threshold. */
+#define STALL_MS       600
+#define PENALTY_MAX_MS (9 * PENALTY_STEP_MS)
+#define PROBATION_MS   (3 * PENALTY_STEP_MS)
+
 #define LEASE_MS              1000
 #define LEASE_GRANT_MS        (LEASE_MS + LEASE_MS / 10)
 #define RECONNECT_MS          40
 #define DATA_LINK_FALLBACK_MS 1000
-#define REJECTION_QUIET_MS    75000 /* See link_note_mismatch(). */
+
+/* A rejected peer is logged again only after this long without a rejection. */
+#define REJECTION_QUIET_MS 75000
 
 /* ---- Failure detection. */
 
@@ -3807,20 +3821,22 @@ static enum health node_health(unsigned slot) {
     return HEALTH_GOOD;
 }
 
-/* Record that a peer has replied to a heartbeat.
- *
- * A reply counts only if the data link works too, since a network can pass
- * small packets and drop large ones. We ignore an outdated time from the data
- * link, because following it in small steps would turn one stall into
- * several. */
+/* Record that a peer has replied to a heartbeat. */
 static void peer_note_reply(struct peer *peer) {
     const struct conn *data_link = peer->links[LINK_DATA];
     uint64_t heard_runtime = node->runtime;
 
-    if (data_link != NULL && data_link->is_established)
-        heard_runtime = data_link->last_received_runtime;
     peer->has_exited = false;
     peer->mismatch[0] = '\0';
+
+    /* A network can pass small packets and drop large ones. Heartbeats would
+     * then work while replication is stuck. So if there is a data link, the
+     * peer counts as heard only when that link last delivered something. */
+    if (data_link != NULL && data_link->is_established)
+        heard_runtime = data_link->last_received_runtime;
+
+    /* After a pause, the data link may still show a time from the middle of
+     * that pause. Using it would split one stall into two, so we ignore it. */
     if (node->runtime > heard_runtime + HEARTBEAT_MS)
         return;
     if (heard_runtime > peer->last_heard_runtime + STALL_MS)
@@ -4247,12 +4263,15 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  * and nothing is removed. This is the only repair mechanism: a follower uses it
  * whether it is new, was disconnected, or lost its disk. Every message names
  * its epoch and has no effect in any other.
- *
  * RULES
  *
- *   1. An epoch becomes active only when every replica has the most up-to-date
- *      of their logs, which is the one with the highest last version. Any other
- *      log might lack committed records.
+ * A quorum is a majority of the replication factor: two nodes with the default
+ * factor of three. One log is more up to date than another if its last version
+ * is higher.
+ *
+ *   1. An epoch becomes active only when all of its replicas have copied the
+ *      most up-to-date log among them. Any other log might lack committed
+ *      records.
  *   2. A record is committed only when every replica has it, so that any of
  *      them can serve it or become the next leader.
  *   3. A replica serves reads only in an active epoch, and only while it holds
@@ -4264,9 +4283,9 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *   5. Once a learner has caught up, commits wait for it too. Otherwise it
  *      could fall behind again just as a view makes it a replica. For the same
  *      reason, it may not discard its log during that epoch.
- *   6. Only the first healthy replica evicts or reorders other replicas, so
- *      that they do not make competing changes. A replica is evicted only if a
- *      majority of the replication factor remains and is healthier.
+ *   6. A replica is evicted only if a quorum of the other replicas is healthier
+ *      than it is. The first healthy replica makes this decision, so that the
+ *      replicas do not propose competing changes.
  *   7. Compaction removes old records, up to a version that we call its
  *      horizon. A follower whose log ends before the horizon might miss a
  *      tombstone, so it discards its log and copies all of the leader's. That
@@ -4274,12 +4293,15 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *   8. A restart begins a new epoch in all of the node's partitions, because
  *      the node may have lost records that it acknowledged. It has also
  *      forgotten its leases, so it waits as if it had just granted one.
- *   9. One view promotes only a minority of the replication factor, which is
- *      one learner for a factor of three. A leader accepts learners only if its
- *      log is verified, meaning that it is known to have all committed records.
- *      A replica's log becomes verified when an epoch becomes active, or when
- *      it leads and has heard from all other replicas. A restart or an eviction
- *      undoes that.
+ *   9. New replicas must not be able to take over without an old one, which
+ *      alone knows the old leases and commits. A view therefore promotes less
+ *      than a quorum of learners, and a leader accepts learners only if its own
+ *      log is verified.
+ *
+ * A log is verified once its node has been a replica in an active epoch, or has
+ * led an epoch and found that no replica has a more up-to-date log. It stays
+ * verified until the node restarts or leaves the replica set.
+ *
  *
  * EXAMPLE: THE LEADER IS ISOLATED
  *
@@ -4317,34 +4339,39 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *
  * If A returns with an empty disk instead, it has a new directory id and counts
  * as a different node. B evicts the old A, and the new one joins as a learner.
- *
  * WHY COMMITTED RECORDS SURVIVE
  *
- *   1. Every replica has them (rule 2), and so does every learner that is
- *      promoted (rule 5).
- *   2. A majority of the replication factor remains in the replica set (rule
- *      6). We assume that at least one of those replicas keeps its data.
- *   3. The next epoch adopts a log that is at least as up to date as that
- *      replica's log (rule 1).
- *   4. The adopted log therefore has all committed records. Logs have no gaps,
- *      so it is a copy of some leader's log up to its last record, and by the
- *      same argument that leader had all commits of earlier epochs.
+ * Suppose that record R was committed in epoch 7.
+ *
+ *   1. Every replica of epoch 7 has R (rule 2), and so does every learner that
+ *      the next view promotes (rule 5).
+ *   2. At least a quorum of them remains in the replica set (rule 6). We assume
+ *      that one of those, B, keeps its data.
+ *   3. The next active epoch adopts a log that is at least as up to date as B's
+ *      (rule 1). So that log ends at R or at a later record.
+ *   4. If it ends in epoch 7, it is a prefix of the log of that epoch's leader,
+ *      and contains R. If it ends in a later epoch, it was copied from a leader
+ *      that had R, as these same steps show for that leader's epoch.
  *
  * WHY READS ARE NEVER STALE
  *
- *   1. Within an epoch, a committed write is already in every replica's log. A
- *      replica may not know yet that it is committed, but then the read waits
- *      for COMMIT instead of returning the older value (rule 3).
- *   2. That leaves writes in a later epoch. They need that epoch to be active,
- *      so all of its replicas must have joined it.
- *   3. Some replica of the reader's epoch must then have joined a newer one.
- *      The next epoch contains such a replica, because it has a majority and
- *      only a minority is new (rules 6 and 9). To bring in more new replicas,
- *      its leader must accept learners, so it has joined and is either an old
- *      replica itself or has heard from one (rule 9).
- *   4. That old replica joined only after the reader's lease had expired, or
- *      the reader had exited or adopted the new view (rules 4 and 8). In each
- *      case, the reader has stopped serving reads in the old epoch.
+ * Suppose that A serves a read in epoch 7, whose replicas are A, B and C. We
+ * show that A has every write that was acknowledged before the read began.
+ *
+ *   1. A write that was committed in epoch 7 or earlier is in A's log. A may
+ *      not know yet that it is committed, but then the read waits for COMMIT
+ *      instead of returning the older value (rule 3).
+ *   2. A write in a later epoch needs that epoch to be active, so all of its
+ *      replicas must have joined it.
+ *   3. That cannot happen unless A, B or C has joined an epoch after 7. For
+ *      example, view 8 may leave {B, D}, where D is new. It cannot leave {D,
+ *      E}, because it promotes less than a quorum (rule 9). View 9 could leave
+ *      {D, E}, but only after E has been a learner in epoch 8. If B leads epoch
+ *      8, B has joined it in order to accept E. If D leads, D has had to verify
+ *      its log against B's, so again B has joined.
+ *   4. B joins only when its lease to A is harmless (rules 4 and 8). By then, A
+ *      has stopped serving reads in epoch 7. So there can be no such write.
+ *
  *
  * WHAT IS DELIBERATELY NOT HANDLED
  *
@@ -4356,9 +4383,14 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *   - Reads may be stale for up to a second if clock rates differ by more than
  *     10%, or if a firewall rejects connections to a live node, which we then
  *     believe to have exited.
- *   - A failed replica cannot be evicted while etcd is down or while fewer than
- *     a majority are healthy, so its partition stays unavailable. An operator
- *     can override the majority with ?force, at the risk of losing data.
+ *   - A failed replica cannot be evicted while etcd is down or while less than
+ *     a quorum is healthy, so its partition stays unavailable. An operator can
+ *     override the quorum with ?force, at the risk of losing data.
+ *   - Decommissioning can shrink a cluster to less than a quorum. The remaining
+ *     nodes then have all the data, but none of them may fail.
+ *   - The arguments above assume that etcd never forgets a view. If it is
+ *     restored from an old snapshot, the operator must put the latest view
+ *     back.
  */
 
 #define FETCH_RETRY_MS      5   /* The delay after RETRY. */
@@ -4368,8 +4400,10 @@ static bool handle_hello(struct conn *link, const struct message *message) {
 #define HANDSHAKE_BUDGET_MS 200  /* Time for handshakes in one iteration. */
 #define BACKLOG_WINDOW      (64 * KIB) /* Bytes queued on a link in catch-up. */
 #define LINK_QUEUE_MAX      (4 * MIB)  /* Bytes queued on a link at any time. */
-#define CONGESTED_BYTES     (2 * CHUNK_SIZE) /* See leader_expects_ack(). */
-#define CONGESTED_IDLE_MS   1000
+
+/* A link is congested if this much is queued and it has moved recently. */
+#define CONGESTED_BYTES   (2 * CHUNK_SIZE)
+#define CONGESTED_IDLE_MS 1000
 
 /* ---- Roles and states. */
 
@@ -4469,8 +4503,8 @@ static void partition_request_sync(struct partition *partition,
 
 /* ---- Which nodes are fit to be replicas. */
 
-/* Return a majority of the replication factor. We treat a factor of one as two,
- * because rule 9 would otherwise forbid every promotion. */
+/* Return the size of a quorum. It is at least two, because a view promotes less
+ * than a quorum (rule 9), and we must be able to promote one learner. */
 static unsigned cluster_majority(void) {
     return (unsigned)max(node->cluster.replication_factor, 2) / 2 + 1;
 }
@@ -4502,8 +4536,8 @@ static enum health replica_health(struct partition *partition, unsigned slot) {
     return node_health(slot);
 }
 
-/* Rule 6. Return true if a replica set is better off without a node, because it
- * has a majority of replicas that are all healthier. Such a node is evicted if
+/* Rule 6. Return true if a replica set is better off without a node, because a
+ * quorum of its replicas is healthier than that node. Such a node is evicted if
  * it is a replica, and is not promoted if it is a learner. A slow node thus
  * stays out until it recovers, or until another replica fails and it is
  * needed. */
@@ -4648,7 +4682,8 @@ static void handle_ack(struct conn *link, const struct message *message) {
     progress->synced_version = message->ack.synced_version;
     partition_request_sync(partition, message->ack.sync_request_version);
 
-    /* Commits must not start waiting for a learner that we would not keep. */
+    /* If we promoted a dispensable learner, we would only evict it again. It
+     * keeps receiving records, but commits do not wait for it. */
     if (progress->is_learner &&
         replica_is_dispensable(partition, partition->replicas, progress->slot))
         return;
@@ -4694,8 +4729,8 @@ static uint64_t leader_durable_version(const struct partition *partition) {
             !node->peers[progress->slot].report.is_sync_overdue)
             version = min(version, progress->synced_version);
     }
-    /* Our own log matters only to followers, since we sync our compacted
-     * copy. */
+    /* A follower that compacts depends on our disk too. If we are the only
+     * replica, we can skip syncing a file that is about to be replaced. */
     if (partition->replicas->count > 1 &&
         !node->peers[node->my_slot].report.is_sync_overdue)
         version = min(version, partition->log.synced_version);
@@ -4934,9 +4969,10 @@ static bool leader_can_accept_fetch(struct partition *partition, unsigned slot,
     if (progress == NULL)
         return partition->leader.follower_count < FOLLOWERS_MAX;
 
-    /* Rule 5. A follower that asks for records it has already acknowledged
-     * would be told to discard its log. If it had caught up, a view that
-     * promotes it may be on its way, so we make it wait for the next epoch. */
+    /* Rule 5. A follower goes back to an earlier version only in order to
+     * replace a broken log. If it had caught up, a view that promotes it may be
+     * on its way, and may depend on that log. So it must wait for the next
+     * epoch. */
     bool has_regressed = message->fetch.last_version < progress->match_version;
     return !(progress->is_caught_up && has_regressed);
 }
@@ -5122,10 +5158,9 @@ static bool leader_expects_ack(const struct partition *partition,
 /* Bring the followers up to date and commit what they have.
  *
  * Replicas get our log only once we know that it is the most up to date. If it
- * is not, the next view changes the leader. Learners do not wait for this.
- * Otherwise a replica that is gone for good would block us forever: we would
- * never hear from it, and could not evict it until a learner had caught up to
- * take its place. */
+ * is not, the next view changes the leader. Learners do not wait for this. If a
+ * replica is gone for good, its FETCH never arrives, and we need a learner to
+ * restore the quorum before we can evict it. */
 static void leader_step(struct partition *partition) {
     struct leader *leader = &partition->leader;
     bool has_best_log =
@@ -5312,10 +5347,11 @@ static void partition_forget_link(struct partition *partition,
  * Compaction drops overwritten records. It also drops tombstones, since a key
  * without a record is absent anyway. The log therefore loses its history up to
  * the horizon, and a follower that needs that history gets a full resync (rule
- * 7). A resync starts by discarding the follower's log, so it must be rare.
- * That is why the leader does not compact while a follower is behind, and why
- * step 4 waits for the other replicas' disks. Otherwise a power failure could
- * put all of them behind our horizon, leaving our log as the only copy.
+ * 7). A resync starts by discarding the follower's log, so we take two
+ * precautions against it. The leader does not compact while a follower is
+ * behind. And step 4 waits for the other replicas to sync, since a power
+ * failure could otherwise put all of them behind our horizon and leave our log
+ * as the only copy.
  */
 
 #define COMPACT_EAGER_MIN_BYTES (4 * KIB) /* For an idle log or a full disk. */
@@ -5526,10 +5562,12 @@ static void compaction_install(struct compaction *compaction) {
     partition_schedule(partition);
 }
 
-/* End the compaction and delete the copy. An installed copy has been cleared,
- * so it has neither a name nor a file. */
+/* End the compaction, and delete the copy unless it has been installed. */
 static void compaction_end(struct compaction *compaction) {
-    unlink(compaction->copy.name);
+    bool was_installed = compaction->copy.name[0] == '\0';
+
+    if (!was_installed)
+        unlink(compaction->copy.name);
     log_close(&compaction->copy);
     compaction->partition = NULL;
 }
@@ -5541,7 +5579,8 @@ static bool compaction_must_abort(const struct compaction *compaction) {
     if (copy->io_error != 0)
         return true;
 
-    /* The log has been truncated or discarded since we started. */
+    /* Generations come from one counter, so this means that the log has been
+     * truncated or discarded since we created the copy. */
     if (partition->log.generation >= copy->generation)
         return true;
     return compaction->has_reached_end && !partition_can_compact(partition);
@@ -5588,8 +5627,7 @@ static void compaction_step(struct compaction *compaction, int max_records) {
  * The plan for a partition has four steps:
  *
  *   1. Promote the learners that have caught up.
- *   2. Evict failed or slow replicas, provided that a healthier majority
- *      remains.
+ *   2. Evict failed or slow replicas, provided that a healthier quorum remains.
  *   3. Sort the replicas, which determines the leader.
  *   4. Drop surplus replicas, once those that the ring assigns are in place.
  *
@@ -5600,25 +5638,34 @@ static void compaction_step(struct compaction *compaction, int max_records) {
  * For example, the ring assigns a partition to A, B and C. Each line is a view:
  *
  *   A B C   All replicas are healthy.
- *   A B     C has crashed. A evicts it, since two of three are a majority.
+ *   A B     C has crashed. A evicts it, since two of three are a quorum.
  *   B A     A has crashed too. B takes over, but cannot evict A without losing
- *           the majority, so the partition is unavailable.
+ *           the quorum, so the partition is unavailable.
  *   B A     A has restarted, which begins a new epoch. Requests are served.
  *   B A C   C has returned and caught up as a learner, and B promotes it.
- *   A B C   After a quiet half second, B restores the ring's order.
+ *   A B C   Half a second later, B restores the ring's order.
  *
  * Adding or decommissioning a node needs no further mechanism. It changes the
  * members and thus the ring's assignment. Newly assigned nodes become learners,
  * and the same four steps move the partitions to them.
  */
 
-#define PROMOTE_BATCH_MS   200   /* Lets one view promote many learners. */
-#define BOOT_GRACE_MS      10000 /* See plan_evictions(). */
-#define DEMOTE_DELAY_MS    1000  /* See replica_needs_demotion(). */
-#define REBALANCE_DELAY_MS 500   /* The quiet time before we follow the ring. */
-#define TAKEOVER_DELAY_MS  2000  /* See plan_orphan_takeover(). */
-#define COUNTER_LIMIT      (UINT32_MAX / 2) /* Records before a new epoch. */
-#define FIRST_VIEW_RANGE   4096             /* See plan_first_view(). */
+/* Promotions wait this long after a view, so that one view can include many. */
+#define PROMOTE_BATCH_MS 200
+
+/* After joining the view, we give the other replicas this long to boot. */
+#define BOOT_GRACE_MS 10000
+
+/* An epoch must have been in its state for this long before we move an
+ * unreachable replica to the back, or before we restore the ring's order. */
+#define DEMOTE_DELAY_MS    1000
+#define REBALANCE_DELAY_MS 500
+
+/* After a forced removal, a node without data waits for one that has some. */
+#define TAKEOVER_DELAY_MS 2000
+
+#define COUNTER_LIMIT    (UINT32_MAX / 2) /* Records before a new epoch. */
+#define FIRST_VIEW_RANGE 4096             /* For the first view's number. */
 
 /* ---- Planning the replica set of one partition. */
 
@@ -5639,16 +5686,16 @@ static bool partition_can_rebalance(const struct partition *partition) {
            node->now > partition->state_since + REBALANCE_DELAY_MS;
 }
 
-/* Step 1. Add the learners that have caught up. Return true if a new epoch is
- * needed. That is also the case if such a learner cannot be added, because
- * commits wait for it until the epoch ends (rule 5). */
+/* Step 1. Add the learners that have caught up. Return true if there is any
+ * such learner, even one that we could not add. The caller must then begin a
+ * new epoch, because commits wait for that learner until this one ends (rule
+ * 5). */
 static bool plan_promotions(const struct partition *partition,
                             struct replica_set *next) {
     const struct leader *leader = &partition->leader;
     bool has_candidates = false;
 
-    /* Rule 9. Every majority of the new set must include an old replica, which
-     * knows what leases it has granted. */
+    /* Rule 9: promote less than a quorum. */
     unsigned max_count = partition->replicas->count + cluster_majority() - 1;
 
     if (node->now <= node->planner.promote_after)
@@ -5671,8 +5718,9 @@ static bool plan_promotions(const struct partition *partition,
     return has_candidates;
 }
 
-/* Return true if an operator's ?force overrides the majority for a replica. If
- * that replica is this node, we still wait for another one that works. */
+/* Return true if a failed replica is to be evicted without a quorum, because an
+ * operator has used ?force. We evict ourselves only if some other replica
+ * works. */
 static bool replica_is_forced_out(struct partition *partition,
                                   const struct replica_set *set,
                                   unsigned slot) {
@@ -5715,14 +5763,15 @@ static void plan_evictions(struct partition *partition,
         }
         next->slots[next->count++] = slot;
     }
-    /* Rule 6: only an operator can override the majority. */
+    /* Rule 6: only an operator can override the quorum. */
     assert(next->count + forced_count >=
            min(candidates.count, cluster_majority()));
 }
 
-/* Return true if a replica should move to the back, so that learners get a live
- * leader. We wait a second after the last state change; otherwise two nodes
- * that cannot reach each other would keep demoting one another. */
+/* Return true if an unreachable replica that we cannot evict should move to the
+ * back. The partition then has a live leader, from which a learner can catch up
+ * and restore the quorum. The delay keeps two nodes that cannot reach each
+ * other from demoting one another all the time. */
 static bool replica_needs_demotion(const struct partition *partition,
                                    unsigned slot) {
     return peer_is_unreachable(slot) &&
@@ -5743,7 +5792,7 @@ static bool replica_precedes(const struct partition *partition, unsigned a,
     if (demotes_a)
         return precedes_now;
 
-    /* A quiet partition takes the ring's order, except that nodes that decline
+    /* A stable partition takes the ring's order, except that nodes that decline
      * leadership go behind the others. This is how a stopping node transfers
      * its leadership. */
     if (partition_can_rebalance(partition)) {
@@ -5778,8 +5827,9 @@ static void plan_order(const struct partition *partition,
     }
 }
 
-/* Step 4. Once the replicas that the ring assigns are at the front, drop the
- * rest. The set is sorted, so we only check the last one that we would keep. */
+/* Step 4. Drop the replicas that are no longer needed. Step 3 has put those
+ * that the ring assigns in front, so they are all in place if the last replica
+ * that we would keep is one of them. */
 static void plan_surplus_removal(const struct partition *partition,
                                  struct replica_set *next) {
     unsigned wanted = node->ring.replica_count;
@@ -6201,7 +6251,8 @@ static void peer_reset(unsigned slot, const struct view *old) {
             conn_close(node->loop.conns[i]);
 
     /* Rule 4. The previous process may still be using its lease to serve reads,
-     * unless it has exited or knew that it had no replicas. */
+     * unless it has exited or knew that it was not a replica of any
+     * partition. */
     bool knew_it_was_idle = old != NULL && peer->view_number >= old->number &&
                             !view_has_replicas_on(old, slot);
     if (!peer->has_exited && !knew_it_was_idle)
@@ -6634,9 +6685,9 @@ static void etcd_step(struct etcd *etcd) {
  *
  * Executing a request has two parts. We first evaluate it against the newest
  * record of its key, even if that record is not committed. We then hold back
- * the outcome until everything that it depends on is committed. This applies to
- * 404 and 412 as well: reporting that a key is absent would be wrong if its
- * tombstone were later truncated.
+ * the outcome of a read or write until everything that it depends on is
+ * committed. This applies to 404 and 412 as well: reporting that a key is
+ * absent would be wrong if its tombstone were later truncated.
  *
  * request_step() is called in every iteration until the request is done:
  *
@@ -6662,15 +6713,18 @@ static void etcd_step(struct etcd *etcd) {
  * bandwidth.
  */
 
-#define REQUEST_TIMEOUT_MS   5000
-#define FORWARD_RETRY_MS     10
-#define FORWARD_MIN_LEFT_MS  200 /* See request_forward(). */
+#define REQUEST_TIMEOUT_MS 5000
+#define FORWARD_RETRY_MS   10
+
+/* We do not forward a request that has less time left than this. */
+#define FORWARD_MIN_LEFT_MS 200
+
 #define CORRUPT_ATTEMPTS_MAX (2 * REPLICA_SET_MAX)
 #define TRANSFER_PAUSE_MS    200 /* Writes wait this long for a new leader. */
 #define SWEEP_BUDGET_MS      200 /* Time for disk reads in one iteration. */
 #define BULK_MIN_BYTES       (64 * KIB) /* A larger value is a bulk transfer. */
 #define BULK_FORWARDS_MAX    16
-#define BULK_PHASE_MS        64 /* See bulk_must_wait(). */
+#define BULK_PHASE_MS        64
 #define LIST_PAGE_BYTES      CHUNK_SIZE
 
 /* The status of a RESULT for a forwarded request that had no effect. */
@@ -6763,9 +6817,9 @@ static void read_evaluate(struct log *log, struct request *request) {
     outcome->status = entry != NULL ? 200 : 404;
     outcome->entry = entry != NULL ? *entry : (struct index_entry){0};
 
-    /* If the key is absent, any uncommitted record might be its tombstone, so
-     * we wait for the whole log. We do the same if we are over budget, which
-     * saves reading the record's version from disk. */
+    /* Normally we wait for the key's own record. If the key is absent, any
+     * uncommitted record might be its tombstone, so we wait for the whole log.
+     * That is also our fallback when there is no time for a disk read. */
     if (log->commit_version == log->last_version)
         outcome->version = 0;
     else if (entry != NULL && can_read_disk)
@@ -6933,10 +6987,10 @@ partition_is_transferring_leadership(const struct partition *partition) {
  * that exists for the whole time is thus listed exactly once, whatever else is
  * written meanwhile.
  *
- * A page must link to the next one only if there are more keys. The client's
- * node therefore asks for one line more than it needs. If the leader finds a
- * key for that extra line, it sends an empty line instead and leaves the cursor
- * at the key, which becomes the first one of the next page. */
+ * A page links to the next one only if there are more keys. To find that out,
+ * we look one key ahead: for a page of N keys, we ask for N + 1 lines. The last
+ * line is sent empty, and the cursor stays at its key, so that the next page
+ * starts there. */
 
 /* Respond with the keys that have a prefix, one per line. Stop at the end of
  * the partition, when there are enough, or after about a millisecond. */
@@ -7026,9 +7080,10 @@ static bool bulk_must_wait(const struct partition *partition) {
     const struct leader *leader = &partition->leader;
     unsigned forwarded_count = 0;
 
-    /* Bulk requests share the link with catch-up, which sends while fewer than
-     * BACKLOG_WINDOW bytes are queued. Whichever has the higher limit gets all
-     * the bandwidth, so we raise and lower ours every BULK_PHASE_MS. */
+    /* Bulk requests and catch-up share a link. Each sends only while the link's
+     * queue is below some limit, so the one with the higher limit would starve
+     * the other. They therefore take turns: every BULK_PHASE_MS, the limit for
+     * bulk requests switches between above and below that for catch-up. */
     bool has_priority = node->now / BULK_PHASE_MS % 2 == 1;
     size_t queue_max =
         has_priority ? BACKLOG_WINDOW + RECORD_MAX : BACKLOG_WINDOW / 2;
@@ -7150,9 +7205,10 @@ static bool request_is_invalidated(const struct partition *partition,
     case REQUEST_EVALUATED:
         return request->outcome.log_generation != partition->log.generation;
     case REQUEST_APPENDED:
-        /* If our record is truncated, we notice it here before the log can grow
-         * again. This check runs in every iteration, and new records can arrive
-         * only after another round trip to the leader. */
+        /* We must not acknowledge a record that has been truncated. It is
+         * enough to compare versions, because this runs in every iteration and
+         * the log cannot grow again without another round trip to the
+         * leader. */
         return !partition_is_replica(partition) ||
                partition->log.last_version < request->outcome.version;
     case REQUEST_FORWARDED:
@@ -7580,11 +7636,11 @@ static void response_send_value_part(struct conn *conn, struct slice part) {
  * A download reads the manifest and then one chunk after another. Each transfer
  * buffers a single chunk, so a slow client only slows itself down.
  *
- * Chunks that no key refers to are orphans. That is so during an upload, and
- * again after the value has been replaced or deleted. When an orphan has been
- * unchanged for a minute, the leader appends a DROP record, which removes all
- * of its chunks from the index. A download that is still running then is
- * disconnected. Compaction later reclaims the space.
+ * An upload whose chunks no key refers to is an orphan. That is the case until
+ * its manifest is written, and again after the value has been replaced or
+ * deleted. When an orphan has been unchanged for a minute, the leader appends a
+ * DROP record, which removes its chunks from the index. A download that is
+ * still running then is disconnected. Compaction later reclaims the space.
  */
 
 #define DROPS_PER_TICK 16
@@ -7693,8 +7749,8 @@ static bool orphans_remove(struct orphan_list *list, uint64_t upload_id) {
 /* The first chunk of an upload creates an orphan, and each further one moves it
  * to the end of the list.
  *
- * Logs from disk format 2 may repeat a chunk after the manifest, so we make
- * sure that chunk 0 really starts a new upload. */
+ * Earlier versions of this program could append a chunk twice, even after its
+ * manifest. So chunk 0 starts a new upload only if there is no chunk 1 yet. */
 static void orphans_apply_chunk(struct log *log, const struct record *chunk) {
     uint64_t upload_id = chunk_upload_id(chunk);
     bool is_new =
@@ -8432,8 +8488,11 @@ static enum error route_request(struct client *client) {
  * grow without bound.
  */
 
-#define STARTUP_HOLD_MS 3500 /* See client_must_wait_for_startup(). */
-#define LIST_PAGE_MS    1000 /* After this long, a page ends early. */
+/* A request waits this long for us to join. Since it is checked only once a
+ * second, this leaves a margin below REQUEST_TIMEOUT_MS. */
+#define STARTUP_HOLD_MS 3500
+
+#define LIST_PAGE_MS 1000 /* After this long, a page ends early. */
 
 /* ---- Starting requests. */
 
@@ -8811,7 +8870,8 @@ static void client_reject(struct conn *conn, enum error error) {
 
     client_read_body(conn);
 
-    /* We cannot know whether the client will send the body without our 100. */
+    /* The client is waiting for 100 Continue, which we will not send. We cannot
+     * know whether it will send the body anyway. */
     if (http->expects_continue)
         http->is_keep_alive = false;
     respond_error(conn, error, "");
@@ -9270,8 +9330,9 @@ static bool flags_make_node_unreachable(const struct flags *flags) {
     if (!host_resolves_to_loopback(flags->listen, 0))
         return false;
 
-    /* We listen on loopback. That is an error if it is due to a hostname, or if
-     * any founder is on another machine. */
+    /* We would listen on loopback only. If that comes from resolving a
+     * hostname, the operator probably did not intend it. Even if it is
+     * intended, it cannot work with a founder on another machine. */
     if (!host_resolves_to_loopback(flags->listen, literal_only))
         return true;
     if (flags->initial_cluster == NULL)
@@ -9362,9 +9423,10 @@ static void log_dump(const char *path) {
 /* ---- The etcd sidecar.
  *
  * Each founding node runs one etcd member as a child process. The sidecar must
- * not outlive the node, even after kill -9. We therefore start it through a
- * shell, which leaves a background job reading from a pipe and then becomes
- * etcd. When this process dies, the pipe is closed and that job kills etcd. */
+ * not outlive the node, even after kill -9. We therefore start a shell, which
+ * does two things. It starts a background job that waits on a pipe from this
+ * process, and it replaces itself with etcd. When this process dies, the pipe
+ * is closed, and the job kills etcd. */
 
 /* Append the shell command that runs the sidecar. */
 static void sidecar_format_command(struct buf *out) {
@@ -9801,8 +9863,9 @@ static void signals_install(void) {
         signal(SIGHUP, SIG_IGN); /* We were started by nohup. */
     signal(SIGPIPE, SIG_IGN);
     signal(SIGXFSZ, SIG_IGN);
-    signal(SIGCHLD,
-           SIG_IGN); /* As process 1 of a container, we reap orphans. */
+
+    /* This avoids zombies, including those that we inherit in a container. */
+    signal(SIGCHLD, SIG_IGN);
 }
 
 static void workers_start(struct workers *workers) {
@@ -9888,28 +9951,39 @@ static void node_start(char **argv) {
  * blocks.
  */
 
-#define TICK_MS             20
-#define FAST_TICK_MS        2
-#define HOUSEKEEPING_MS     1000
-#define CLIENT_BUDGET_MS    20   /* For clients, in each of steps 2 and 6. */
-#define RUNTIME_STEP_MAX_MS 100  /* The most that one iteration counts. */
-#define COLD_AFTER_MS       1000 /* See loop_poll(). */
-#define COLD_POLL_MS        5
-#define ACCEPT_BATCH        64
-#define DISPLACE_IDLE_MS    1000 /* See listener_make_space(). */
-#define CLIENT_MEMORY_MAX   (256 * MIB)
-#define LARGE_BUFFERS_BYTES (64 * KIB)
+#define TICK_MS          20
+#define FAST_TICK_MS     2
+#define HOUSEKEEPING_MS  1000
+#define CLIENT_BUDGET_MS 20 /* For clients, in each of steps 2 and 6. */
+#define ACCEPT_BATCH     64
 
-#define LINK_TIMEOUT_MS     2000 /* TCP would keep trying for minutes. */
-#define RESOLVE_AGAIN_MS    2000 /* An unreachable peer may have moved. */
-#define HEADER_TIMEOUT_MS   10000
-#define CLIENT_TIMEOUT_MS   75000 /* Longer than a load balancer's. */
-#define LINGER_MS           2000  /* After our last response. */
-#define FULL_DISK_READY_MS  10000 /* See node_announce_ready(). */
-#define SHUTDOWN_MS         2000  /* For requests in flight. */
-#define SHUTDOWN_SYNC_MS    4000  /* The same, plus the final syncs. */
-#define SHUTDOWN_ITERATIONS 3     /* See shutdown_step(). */
-#define STATS_HOLD_MS       60000
+/* One iteration advances node->runtime by at most this much. */
+#define RUNTIME_STEP_MAX_MS 100
+
+/* A client that has been idle for a while is "cold", and is polled less
+ * often. */
+#define COLD_AFTER_MS 1000
+#define COLD_POLL_MS  5
+
+/* When file descriptors or memory run out, we disconnect a client that has been
+ * idle for this long, or whose buffers are at least this large. */
+#define DISPLACE_IDLE_MS    1000
+#define LARGE_BUFFERS_BYTES (64 * KIB)
+#define CLIENT_MEMORY_MAX   (256 * MIB)
+
+#define LINK_TIMEOUT_MS    2000 /* TCP would keep trying for minutes. */
+#define RESOLVE_AGAIN_MS   2000 /* An unreachable peer may have moved. */
+#define HEADER_TIMEOUT_MS  10000
+#define CLIENT_TIMEOUT_MS  75000 /* Longer than a load balancer's. */
+#define LINGER_MS          2000  /* After our last response. */
+#define FULL_DISK_READY_MS 10000 /* For catching up with a full disk. */
+#define STATS_HOLD_MS      60000
+
+/* These limits count from the signal to stop. Requests get the first two
+ * seconds, and the final syncs get two more. */
+#define SHUTDOWN_MS         2000
+#define SHUTDOWN_SYNC_MS    4000
+#define SHUTDOWN_ITERATIONS 3 /* Idle iterations before we exit. */
 
 /* Records to compact in an iteration that has other work, or that has none. */
 #define COMPACT_RECORDS_BUSY 10
@@ -10201,8 +10275,8 @@ static void conn_finish_iteration(struct conn *conn) {
     bool is_flushed = conn_unsent_bytes(conn) == 0;
 
     /* Closing a socket that has unread input would reset the connection, and
-     * the client could lose our response. So we discard input until it
-     * closes. */
+     * the client could lose our response. So we only stop sending, and discard
+     * any input until the client closes its end. */
     if (client->is_closing && is_flushed) {
         shutdown(conn->fd, SHUT_WR);
         conn->in.consumed = conn->in.len;
@@ -10454,7 +10528,7 @@ static void loop_iterate(struct loop *loop) {
     loop->has_more_work = false;
 
     /* We read before we run the timers, so that no peer times out while its
- * heartbeat reply is waiting in our socket. */
+     * heartbeat reply is waiting in our socket. */
     loop_read(loop, ready_count);
     if (node->now >= loop->last_tick_at + (uint64_t)tick_ms)
         loop_tick(loop);
