@@ -986,8 +986,8 @@ static void random_seed(void) {
     for (size_t i = 0; i < ARRAY_LENGTH(node->random_key); i++) {
         int fd = open("/dev/urandom", O_RDONLY | O_CLOEXEC);
 
-        if (read(fd, &node->random_key[i], sizeof(uint64_t)) !=
-            sizeof(uint64_t))
+        if (fd < 0 || read(fd, &node->random_key[i], sizeof(uint64_t)) !=
+                          sizeof(uint64_t))
             exit_with(EXIT_FAILURE, "cannot read /dev/urandom: %s",
                       strerror(errno));
         close(fd);
@@ -1320,8 +1320,9 @@ static const struct {
                                  "the partition is unavailable because %s"},
     [ERR_UNAVAILABLE] =
         {503, "the partition is temporarily unavailable; retry later"},
-    [ERR_OUTCOME_UNKNOWN] = {504, "outcome unknown: the write is applied at "
-                                  "most once; read the key before you retry"},
+    [ERR_OUTCOME_UNKNOWN] =
+        {504, "outcome unknown: the write may or may not take effect; retry "
+              "only if repeating it is harmless, or use If-Match"},
 
     [ERR_RECOVERING] = {503,
                         "this node is still reading its logs; retry later"},
@@ -1338,8 +1339,8 @@ static const struct {
                              "Bearer SECRET with the secret from -secretFile"},
     [ERR_UNKNOWN_NODE] =
         {404, "no node has that name; /_cluster_status lists the nodes"},
-    [ERR_LAST_NODE] = {409, "no other live node could take over its data; add "
-                            "a node first, or just stop this one"},
+    [ERR_LAST_NODE] =
+        {409, "no other live node could take over its data; add a node first"},
     [ERR_NODE_HAS_DATA] =
         {409,
          "the node is unreachable but is still a replica; wait until it is "
@@ -8186,7 +8187,7 @@ static void render_metrics(struct buf *out) {
                  "Number of open connections, including listeners.");
     render_gauge(out, "longest_turn_seconds",
                  (double)stats->longest_iteration_ms / 1000,
-                 "Longest event loop iteration, held for a minute.");
+                 "Longest recent iteration of the event loop.");
     buf_add_text(out, "# HELP estoraje_http_requests_total Number of HTTP "
                       "responses, by status.\n"
                       "# TYPE estoraje_http_requests_total counter\n");
@@ -9796,7 +9797,8 @@ static void directory_salvage(const char *path) {
         exit_cannot_write(".", errno);
     printf("repaired %u of %u logs\n", repaired_count, node->partition_count);
     if (repaired_count > 0 && node->has_joined_cluster)
-        puts("the node will fetch what it lacks from the other replicas");
+        puts("the node will fetch the dropped records from other replicas; if "
+             "there are none, they are lost");
 }
 
 /* ---- Sockets, signals and threads. */
