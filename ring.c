@@ -105,8 +105,8 @@ unsigned ring_partition(uint64_t hash, unsigned partition_count) {
  * second round its second preference, and so on. A claim succeeds if the
  * partition still needs a replica and no constraint forbids it.
  *
- * Adding a member does not change the other members' lists. The new member wins
- * the partitions that it claims earlier than their previous replicas did, and
+ * Adding a member does not change the other members' lists. The new member gets
+ * a partition if its claim comes before that of one of the old replicas, and
  * most other claims have the same outcome as before. This is why little data
  * moves when the cluster changes.
  *
