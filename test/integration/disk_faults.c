@@ -66,9 +66,8 @@ static void test_root_can_use_reserved_blocks(void **state) {
     server_stop(node);
 }
 
-/* A partition's log is created by its first write, which needs an inode. */
-static void test_writes_are_rejected_while_inodes_are_exhausted(void **state) {
-    enum { RECOVERY_TIMEOUT_MS = 5000 };
+/* Every log is created at startup, so a write never needs a new inode. */
+static void test_writes_continue_while_inodes_are_exhausted(void **state) {
     const char *disk = mount_nearly_full_ext4();
     struct server *node = start_node_on(disk, NO_WRAPPER, 16);
     struct client c = client_make(node->port);
@@ -76,19 +75,13 @@ static void test_writes_are_rejected_while_inodes_are_exhausted(void **state) {
 
     (void)state;
     check_request(&c, "PUT", "/key", "1", 201);
-
-    print_step("use up all inodes");
     run_command(&shell, "i=0; while : >%s/empty-$i; do i=$((i + 1)); done",
                 disk);
-    write_to_every_partition(&c);
-    check(c.status == 507, "expected 507, got %d", c.status);
+    check(shell.err[0] != '\0', "the inodes are not exhausted");
+
+    check(write_to_every_partition(&c), "got %d %s", c.status, c.body);
     check_request(&c, "DELETE", "/missing", NULL, 404);
     check_request(&c, "DELETE", "/key", NULL, 204);
-
-    print_step("free the inodes");
-    run_command(&shell, "rm %s/empty-*", disk);
-    wait_until(write_to_every_partition(&c), RECOVERY_TIMEOUT_MS,
-               "writes are still rejected: %d %s", c.status, c.body);
     client_free(&c);
     server_stop(node);
 }
@@ -261,7 +254,7 @@ static void test_replica_with_a_slow_disk_rarely_delays_writes(void **state) {
 int main(void) {
     const struct CMUnitTest tests[] = {
         isolated_test(test_root_can_use_reserved_blocks),
-        isolated_test(test_writes_are_rejected_while_inodes_are_exhausted),
+        isolated_test(test_writes_continue_while_inodes_are_exhausted),
         isolated_test(test_overwrites_continue_on_a_small_disk),
         isolated_test(test_deletes_free_space_when_a_quota_is_reached),
         isolated_test(test_leader_with_a_failing_disk_steps_down),

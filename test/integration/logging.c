@@ -94,7 +94,8 @@ static void test_full_resync_of_an_empty_disk_is_logged(void **state) {
 
 /* A node must truncate records that the cluster has moved on without. Those are
  * usually writes that were in flight when it failed, but such a moment is hard
- * to hit. Instead, we take records away from the other two nodes. */
+ * to hit. Instead, we take records away from the other two nodes. Those
+ * records were acknowledged, so the message is a warning. */
 static void test_truncation_is_logged(void **state) {
     (void)state;
     node_back_up_data(NODE1);
@@ -115,8 +116,8 @@ static void test_truncation_is_logged(void **state) {
                "cannot write with two nodes");
 
     node_start(NODE3);
-    wait_for_log(NODE3, "info truncating records that the leader does not "
-                        "have: partition=0 from=");
+    wait_for_log(NODE3, "warning truncating possibly acknowledged records that "
+                        "the leader does not have: partition=0 from=");
 }
 
 /* A restart begins a new epoch, so every replica passes through every state. */
