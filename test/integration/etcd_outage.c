@@ -9,6 +9,35 @@ static void test_ready_names_an_unreachable_etcd_endpoint(void **state) {
                          "etcd at " UNREACHABLE_ETCD " ", TIMEOUT_MS);
 }
 
+/* Return the value of estoraje_etcd_up on a node. */
+static double etcd_up_gauge(int node) {
+    struct client c = client_make(nodes[node]->port);
+    int status = client_request_text(&c, "GET", "/_metrics", NULL);
+
+    check(status == 200, "GET /_metrics: %d", status);
+    double value = number_after(c.body, "\nestoraje_etcd_up");
+    client_free(&c);
+    return value;
+}
+
+/* A node polls the etcd members in rotation, so it keeps calling a dead one. */
+static void test_one_dead_etcd_member_is_not_an_outage(void **state) {
+    enum { POLL_MS = 2000, OBSERVATION_MS = 3 * POLL_MS };
+    long deadline = now_ms() + OBSERVATION_MS;
+
+    (void)state;
+    while (now_ms() < deadline) {
+        check(etcd_up_gauge(NODE2) == 1, "estoraje_etcd_up is not 1");
+        sleep_ms(POLL_INTERVAL_MS);
+    }
+    char *log = server_log(nodes[NODE2]);
+    size_t member_lines = text_count(log, "etcd member at " UNREACHABLE_ETCD);
+    size_t outage_lines = text_count(log, "warning etcd ");
+    free(log);
+    check(member_lines == 1, "the member was logged %zu times", member_lines);
+    check(outage_lines == 0, "an outage was logged %zu times", outage_lines);
+}
+
 static void test_etcd_outage_causes_no_errors(void **state) {
     enum { REQUESTS_BEFORE = 300, REQUESTS_DURING = 1000 };
 
@@ -21,6 +50,8 @@ static void test_etcd_outage_causes_no_errors(void **state) {
                          "degraded: ", TIMEOUT_MS);
     server_wait_response(nodes[NODE2], "/_ready", 200,
                          "degraded: ", TIMEOUT_MS);
+    wait_until(etcd_up_gauge(NODE2) == 0, TIMEOUT_MS,
+               "estoraje_etcd_up does not show the outage");
     workload_finish();
 }
 
@@ -70,6 +101,7 @@ static void test_node_failure_blocks_requests_until_etcd_returns(void **state) {
 int main(void) {
     const struct CMUnitTest tests[] = {
         external_etcd_test(test_ready_names_an_unreachable_etcd_endpoint),
+        external_etcd_test(test_one_dead_etcd_member_is_not_an_outage),
         external_etcd_test(test_etcd_outage_causes_no_errors),
         external_etcd_test(
             test_node_failure_blocks_requests_until_etcd_returns),

@@ -1,5 +1,8 @@
 /* Clients that read slowly, stop sending, or occupy every file descriptor. */
 
+#include <poll.h>
+#include <sys/resource.h>
+
 #include "../lib/faults.h"
 #include "../lib/harness.h"
 #include "../lib/wrapped.h"
@@ -86,43 +89,132 @@ static void test_stalled_upload_is_disconnected(void **state) {
     server_stop(node);
 }
 
-/* The node has other files open, so it cannot accept as many clients as it has
- * file descriptors. It must keep serving those that it has accepted, leave the
- * rest in the listen queue, and accept again when connections are closed. */
-static void test_clients_wait_when_file_descriptors_run_out(void **state) {
-    enum { FD_LIMIT = 200, SHORT_TIMEOUT_MS = 20 };
-    struct client clients[FD_LIMIT];
-    struct client *first = &clients[0];
-    struct client *last = &clients[FD_LIMIT - 1];
-    char wrapper[64];
+/* ---- Many clients at once */
+
+enum { MAX_CLIENTS = 2000 };
+
+static struct client clients[MAX_CLIENTS];
+static int client_count;
+
+/* Allow this program, and the nodes that it starts, MAX_CLIENTS connections. */
+static void require_file_descriptors(void) {
+    enum { NEEDED = 2 * MAX_CLIENTS };
+    struct rlimit limit;
+
+    assert_return_code(getrlimit(RLIMIT_NOFILE, &limit), errno);
+    if (limit.rlim_max < NEEDED)
+        skip_because("ulimit -n cannot be raised to %d", NEEDED);
+    limit.rlim_cur = NEEDED;
+    assert_return_code(setrlimit(RLIMIT_NOFILE, &limit), errno);
+}
+
+static struct client *clients_add(const struct server *node) {
+    struct client *c = &clients[client_count++];
+
+    *c = client_make(node->port);
+    connect_or_fail(c);
+    return c;
+}
+
+/* Return the number of clients that the node has not disconnected. */
+static int clients_count_connected(void) {
+    int count = 0;
+
+    for (int i = 0; i < client_count; i++) {
+        struct pollfd closed = {.fd = clients[i].fd, .events = POLLIN};
+
+        if (poll(&closed, 1, 0) == 0)
+            count++;
+    }
+    return count;
+}
+
+static int clients_teardown(void **state) {
+    while (client_count > 0)
+        client_free(&clients[--client_count]);
+    return servers_teardown(state);
+}
+
+static long peak_memory_mib(const struct server *node) {
+    char path[MAX_PATH];
+    size_t len;
+
+    snprintf(path, sizeof path, "/proc/%d/status", (int)node->pid);
+    char *status = file_read(path, &len);
+    long kib = (long)number_after(status, "VmHWM:");
+    free(status);
+    return kib / 1024;
+}
+
+/* A node buffers an upload until it has a whole chunk. These clients stall one
+ * byte short of that, and together they send twice the memory budget. */
+static void test_stalled_uploads_stay_within_the_memory_budget(void **state) {
+    enum { CHUNK_BYTES = 256 << 10, BUDGET_MIB = 256, OVERHEAD_MIB = 128 };
+    enum { MAX_BUFFERED_CHUNKS = (BUDGET_MIB << 20) / CHUNK_BYTES };
+    static char body[CHUNK_BYTES - 1];
 
     (void)state;
-    snprintf(wrapper, sizeof wrapper, "sh -c 'ulimit -n %d && exec \"$@\"' sh",
-             FD_LIMIT);
-    struct server *node = server_new_wrapped("node", wrapper);
+    require_file_descriptors();
+    struct server *node = server_new_wrapped("node", NO_WRAPPER);
     server_add_args(node, "-partitions 4");
     server_start_and_wait(node);
+    struct client small = client_make(node->port);
+    check_request(&small, "PUT", "/small", "1", 201);
 
-    for (int i = 0; i < FD_LIMIT; i++)
-        clients[i] = client_make(node->port);
-    last->timeout_ms = SHORT_TIMEOUT_MS;
-    for (int i = 0; i < FD_LIMIT; i++)
-        connect_or_fail(&clients[i]);
-    check_request(first, "GET", "/_health", NULL, 200);
-    check_request(last, "GET", "/_health", NULL, RESPONSE_FAILED);
+    for (int i = 0; i < MAX_CLIENTS; i++) {
+        struct client *c = clients_add(node);
 
-    for (int i = 0; i < FD_LIMIT; i++)
-        client_free(&clients[i]);
-    int status = request_status(node->port, "GET", "/_health");
-    check(status == 200, "a new client got status %d", status);
+        send_text(c, "PUT /large HTTP/1.0\r\nContent-Length: 1000000\r\n\r\n");
+        client_send(c, body, sizeof body);
+        check_request(&small, "PUT", "/small", "1", 204);
+    }
+    wait_until(clients_count_connected() <= MAX_BUFFERED_CHUNKS, TIMEOUT_MS,
+               "%d clients still hold %ld MiB", clients_count_connected(),
+               peak_memory_mib(node));
+    check_request(&small, "GET", "/small", NULL, 200);
+    client_free(&small);
+
+    int connected = clients_count_connected();
+    long peak_mib = peak_memory_mib(node);
+    print_step("%d clients remain; the peak was %ld MiB", connected, peak_mib);
+    check(connected > 0, "every client was disconnected");
+
+    /* AddressSanitizer holds on to freed memory. */
+    if (!binary_is_sanitized())
+        check(peak_mib < BUDGET_MIB + OVERHEAD_MIB, "%ld MiB", peak_mib);
     server_stop(node);
 }
+
+/* The node reserves half of its file descriptors for its logs, so it cannot
+ * keep all of these clients. Those that have been idle the longest give way. */
+static void test_idle_clients_do_not_lock_out_a_new_one(void **state) {
+    enum { IDLE_CLIENTS = 600 };
+
+    (void)state;
+    require_file_descriptors();
+    struct server *node =
+        server_new_wrapped("node", "sh -c 'ulimit -n 1024 && exec \"$@\"' sh");
+    server_start_and_wait(node);
+    for (int i = 0; i < IDLE_CLIENTS; i++)
+        clients_add(node);
+
+    int status = request_status(node->port, "GET", "/_ready");
+    check(status == 200, "a new client got status %d", status);
+    check(clients_count_connected() < IDLE_CLIENTS,
+          "the limit was not reached");
+    check_request(&clients[IDLE_CLIENTS - 1], "PUT", "/key", "1", 201);
+    server_stop(node);
+}
+
+#define many_clients_test(function) \
+    cmocka_unit_test_teardown(function, clients_teardown)
 
 int main(void) {
     const struct CMUnitTest tests[] = {
         isolated_test(test_slow_reader_receives_the_whole_value),
         isolated_test(test_stalled_upload_is_disconnected),
-        isolated_test(test_clients_wait_when_file_descriptors_run_out),
+        many_clients_test(test_stalled_uploads_stay_within_the_memory_budget),
+        many_clients_test(test_idle_clients_do_not_lock_out_a_new_one),
     };
 
     harness_init(300);
