@@ -1,19 +1,24 @@
 /*
- * A library that is loaded into a node with LD_PRELOAD. It replaces four libc
- * functions to imitate a machine with bad clocks and a bad disk. faults.h
- * describes the faults and lets tests control them.
+ * A library that is loaded into a node with LD_PRELOAD. It replaces some libc
+ * functions to imitate a machine with bad clocks, a bad disk, a bad network or
+ * too few resources. faults.h describes the faults and lets tests control them.
  *
  * A node's working directory is its data directory, so a test can switch a
- * disk fault on for one node by creating a marker file there.
+ * fault on for one node by creating a marker file there.
  */
 
 #define _DEFAULT_SOURCE /* For syscall(). */
+#undef _FORTIFY_SOURCE  /* It would define open() and poll() in the headers. */
 
 #include <errno.h>
+#include <fcntl.h>
+#include <poll.h>
+#include <stdarg.h>
 #include <stdatomic.h>
 #include <stdbool.h>
 #include <stdint.h>
 #include <stdlib.h>
+#include <sys/socket.h>
 #include <sys/statvfs.h>
 #include <sys/syscall.h>
 #include <time.h>
@@ -21,6 +26,10 @@
 
 #define SLOW_SYNC_SECONDS  3
 #define SMALL_WRITE_BYTES  60
+#define MTU_BYTES          1400
+#define MAX_FDS            1024
+#define CPU_WAIT_MS        700
+#define NS_PER_MS          1000000
 #define NS_PER_SECOND      INT64_C(1000000000)
 #define TIME_IN_YEAR_1970  1000
 #define TIME_IN_YEAR_2200  7258118400
@@ -29,6 +38,8 @@
 static bool marker_exists(const char *name) {
     return access(name, F_OK) == 0;
 }
+
+/* ---- The disk */
 
 int fsync(int fd) {
     if (marker_exists("slow-sync"))
@@ -57,6 +68,67 @@ int statvfs(const char *path, struct statvfs *info) {
                              .f_bavail = BLOCKS};
     return 0;
 }
+
+/* ---- The network */
+
+/* TCP delivers bytes in order, so nothing arrives after a lost packet. */
+static atomic_bool has_lost_packet[MAX_FDS];
+
+ssize_t send(int fd, const void *bytes, size_t len, int flags) {
+    if (fd >= 0 && fd < MAX_FDS) {
+        if (len > MTU_BYTES && marker_exists("large-packets-lost"))
+            has_lost_packet[fd] = true;
+        if (has_lost_packet[fd])
+            return (ssize_t)len;
+    }
+    return sendto(fd, bytes, len, flags, NULL, 0);
+}
+
+int close(int fd) {
+    if (fd >= 0 && fd < MAX_FDS)
+        has_lost_packet[fd] = false;
+    return (int)syscall(SYS_close, fd);
+}
+
+/* ---- CPU time and file descriptors */
+
+static struct timespec timespec_from_ms(long ms) {
+    return (struct timespec){.tv_sec = ms / 1000,
+                             .tv_nsec = ms % 1000 * NS_PER_MS};
+}
+
+/* A process that is short of CPU runs long after it has become runnable. */
+int poll(struct pollfd *fds, nfds_t count, int timeout_ms) {
+    struct timespec timeout = timespec_from_ms(timeout_ms);
+    struct timespec cpu_wait = timespec_from_ms(CPU_WAIT_MS);
+
+    /* A call with one descriptor does not come from the event loop. */
+    bool is_starved = count > 1 && marker_exists("little-cpu");
+    int result = (int)syscall(SYS_ppoll, fds, count,
+                              timeout_ms >= 0 ? &timeout : NULL, NULL, 0);
+    if (is_starved)
+        nanosleep(&cpu_wait, NULL);
+    return result;
+}
+
+int open(const char *path, int flags, ...) {
+    unsigned mode = 0;
+
+    if (flags & O_CREAT) {
+        va_list args;
+
+        va_start(args, flags);
+        mode = va_arg(args, unsigned);
+        va_end(args);
+    }
+    if (marker_exists("no-file-descriptors")) {
+        errno = EMFILE;
+        return -1;
+    }
+    return openat(AT_FDCWD, path, flags, mode);
+}
+
+/* ---- Clocks */
 
 static void wall_clock_scramble(struct timespec *now) {
     static atomic_uint readings;

@@ -5,8 +5,8 @@
  *   - The wall clock jumps between the years 1970 and 2200 at every reading.
  *   - The disk claims to have a terabyte free, as a disk with a quota may.
  *
- * A test can also speed up the monotonic clock, and switch the disk faults
- * below on and off while the node is running.
+ * A test can also speed up the monotonic clock, and switch the faults below on
+ * and off while the node is running.
  */
 
 #ifndef TEST_FAULTS_H
@@ -17,6 +17,16 @@
 /* The names of the marker files that faults.c looks for. */
 #define FAULT_SLOW_SYNC      "slow-sync"      /* fsync() takes 3 seconds. */
 #define FAULT_FAILING_WRITES "failing-writes" /* Small writes fail with EIO. */
+
+/* A connection delivers nothing more once a large packet has been sent on it,
+ * as on a path whose MTU is smaller than the sender believes. */
+#define FAULT_LARGE_PACKETS_LOST "large-packets-lost"
+
+/* Every iteration of the event loop has to wait 700 ms for the CPU. */
+#define FAULT_LITTLE_CPU "little-cpu"
+
+/* open() fails with EMFILE. */
+#define FAULT_NO_FILE_DESCRIPTORS "no-file-descriptors"
 
 enum { NORMAL_CLOCK_SPEED = 1 };
 
