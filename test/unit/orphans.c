@@ -1,0 +1,252 @@
+/*
+ * The chunks of a large value are dropped once no key refers to them, and never
+ * before. These tests call the server's functions directly, so that they can
+ * control the clock and the order of the records. They use one partition with a
+ * single replica, whose log is a temporary file.
+ */
+#define CHUNK_SIZE        ((size_t)16)
+#define COMPACT_MIN_BYTES MIB
+#define UPLOAD_GRACE_MS   60000
+#define PENALTY_STEP_MS   10000
+
+#define main estoraje_main
+#include "../../estoraje.c"
+#undef main
+
+#include <setjmp.h>
+
+#include <cmocka.h>
+
+enum { CHUNKS_PER_VALUE = 3 };
+
+static const char chunk_contents[CHUNK_SIZE] = "contents";
+static struct partition the_partition;
+static struct log *const the_log = &the_partition.log;
+static FILE *log_file;
+
+static int partition_setup(void **state) {
+    static const struct replica_set replicas = {.epoch = 1, .count = 1};
+    static struct node local_node;
+
+    (void)state;
+    local_node = (struct node){
+        .now = 1,
+        .partitions = &the_partition,
+        .partition_count = 1,
+        .disk = {.free_bytes = UINT32_MAX, .reserve_count = RESERVE_FILES}};
+    node = &local_node;
+    the_partition =
+        (struct partition){.replicas = &replicas, .state = PARTITION_ACTIVE};
+    log_file = tmpfile();
+    assert_non_null(log_file);
+    log_init(the_log, 0, "log");
+    the_log->fd = fileno(log_file);
+    return 0;
+}
+
+static int partition_teardown(void **state) {
+    (void)state;
+    log_reset_index(the_log);
+    buf_free(&node->read_buffer);
+    return fclose(log_file);
+}
+
+/* ---- Writing */
+
+/* Execute a write without preconditions, as the leader does for a client. */
+static enum error execute(struct record record) {
+    struct request request = {.hash = index_hash(0, record.key)};
+    struct buf body = {0};
+
+    buf_printf(&body, "\n\n");
+    record_encode(&body, &record);
+    write_execute(&the_partition, &request, buf_slice(&body));
+    buf_free(&body);
+    return request.outcome.error;
+}
+
+/* The record's key is valid until the next call. */
+static struct record chunk_record(uint64_t upload_id, uint64_t number) {
+    static uint8_t storage[CHUNK_KEY_SIZE];
+
+    return (struct record){
+        .kind = RECORD_CHUNK,
+        .key = chunk_key(upload_id, number, storage),
+        .value = {(const uint8_t *)chunk_contents, CHUNK_SIZE}};
+}
+
+static enum error write_chunk(uint64_t upload_id, uint64_t number) {
+    return execute(chunk_record(upload_id, number));
+}
+
+static enum error write_manifest(const char *key, uint64_t upload_id,
+                                 uint64_t chunk_count) {
+    uint8_t manifest[MANIFEST_SIZE];
+
+    put64(manifest, upload_id);
+    put64(manifest + sizeof upload_id, chunk_count * CHUNK_SIZE);
+    return execute((struct record){.kind = RECORD_MANIFEST,
+                                   .key = slice_of(key),
+                                   .value = {manifest, sizeof manifest}});
+}
+
+static void write_value(const char *key, uint64_t upload_id,
+                        uint64_t chunk_count) {
+    for (uint64_t number = 0; number < chunk_count; number++)
+        assert_int_equal(write_chunk(upload_id, number), ERR_NONE);
+    assert_int_equal(write_manifest(key, upload_id, chunk_count), ERR_NONE);
+}
+
+/* Append a record without the checks that a client's write has to pass. */
+static void append_unchecked(struct record record) {
+    struct buf encoded = {0};
+
+    record_encode(&encoded, &record);
+    assert_int_equal(leader_append(&the_partition, &record), 0);
+    buf_free(&encoded);
+}
+
+/* ---- Events */
+
+static void advance_clock(uint64_t ms) {
+    node->now += ms;
+    leader_drop_orphans(&the_partition);
+}
+
+/* Rebuild the index and the orphan list from the file, as after a restart. */
+static void recover(void) {
+    log_reset_index(the_log);
+    assert_true(recovery_scan(the_log, UINT64_MAX));
+}
+
+/* ---- Tests */
+
+/* Each chunk and manifest searches the list. If it held every upload, recovery
+ * would take quadratic time. */
+static void test_values_that_have_a_key_are_not_listed(void **state) {
+    enum { VALUE_COUNT = 1000 };
+
+    (void)state;
+    for (unsigned id = 1; id <= VALUE_COUNT; id++) {
+        char key[16];
+
+        snprintf(key, sizeof key, "%u", id);
+        write_value(key, id, CHUNKS_PER_VALUE);
+        assert_null(the_log->orphans.oldest);
+    }
+    recover();
+    assert_null(the_log->orphans.oldest);
+    assert_int_equal(the_log->index.chunk_count,
+                     VALUE_COUNT * CHUNKS_PER_VALUE);
+}
+
+static void test_replaced_value_is_dropped_after_a_grace_period(void **state) {
+    enum { OLD = 1, NEW };
+
+    (void)state;
+    write_value("key", OLD, CHUNKS_PER_VALUE);
+    advance_clock(UPLOAD_GRACE_MS);
+    write_value("key", NEW, CHUNKS_PER_VALUE);
+    advance_clock(UPLOAD_GRACE_MS - 1);
+    assert_non_null(chunk_find(the_log, OLD, 0));
+
+    advance_clock(1);
+    assert_int_equal(the_log->index.chunk_count, CHUNKS_PER_VALUE);
+    recover();
+    assert_int_equal(the_log->index.chunk_count, CHUNKS_PER_VALUE);
+    assert_non_null(chunk_find(the_log, NEW, 0));
+    assert_null(the_log->orphans.oldest);
+}
+
+static void test_each_chunk_renews_the_grace_period(void **state) {
+    enum { UPLOAD = 1 };
+
+    (void)state;
+    for (uint64_t number = 0; number < CHUNKS_PER_VALUE; number++) {
+        assert_int_equal(write_chunk(UPLOAD, number), ERR_NONE);
+        advance_clock(UPLOAD_GRACE_MS - 1);
+    }
+    assert_int_equal(write_manifest("key", UPLOAD, CHUNKS_PER_VALUE), ERR_NONE);
+}
+
+static void test_dropped_upload_cannot_be_finished(void **state) {
+    enum { UPLOAD = 1 };
+
+    (void)state;
+    assert_int_equal(write_chunk(UPLOAD, 0), ERR_NONE);
+    assert_int_equal(write_chunk(UPLOAD, 1), ERR_NONE);
+    advance_clock(UPLOAD_GRACE_MS);
+    assert_int_equal(the_log->index.chunk_count, 0);
+    assert_int_equal(write_chunk(UPLOAD, 2), ERR_UPLOAD_INCOMPLETE);
+    assert_int_equal(write_manifest("key", UPLOAD, 2), ERR_UPLOAD_INCOMPLETE);
+}
+
+/* A forwarded chunk is sent again if its link fails, so the first copy can
+ * still arrive after the manifest. */
+static void test_late_duplicate_chunk_is_not_appended(void **state) {
+    enum { UPLOAD = 1 };
+
+    (void)state;
+    write_value("key", UPLOAD, CHUNKS_PER_VALUE);
+    uint64_t log_size = the_log->size;
+    for (uint64_t number = 0; number < CHUNKS_PER_VALUE; number++)
+        assert_int_equal(write_chunk(UPLOAD, number), ERR_NONE);
+    assert_int_equal(the_log->size, log_size);
+
+    advance_clock(UPLOAD_GRACE_MS);
+    recover();
+    advance_clock(UPLOAD_GRACE_MS);
+    assert_int_equal(the_log->index.chunk_count, CHUNKS_PER_VALUE);
+}
+
+/* ---- Logs that were written in disk format 2 */
+
+/* A duplicate was appended, and compaction then removed the original. */
+static void test_old_duplicate_chunk_does_not_orphan_a_value(void **state) {
+    enum { UPLOAD = 1 };
+
+    (void)state;
+    for (uint64_t number = 1; number < CHUNKS_PER_VALUE; number++)
+        append_unchecked(chunk_record(UPLOAD, number));
+    assert_int_equal(write_manifest("key", UPLOAD, CHUNKS_PER_VALUE), ERR_NONE);
+    append_unchecked(chunk_record(UPLOAD, 0));
+
+    recover();
+    advance_clock(UPLOAD_GRACE_MS);
+    assert_int_equal(the_log->index.chunk_count, CHUNKS_PER_VALUE);
+}
+
+/* Unused chunks were deleted with tombstones, starting from the last one. */
+static void test_partly_deleted_old_upload_is_dropped(void **state) {
+    enum { UPLOAD = 1 };
+
+    (void)state;
+    for (uint64_t number = 0; number < CHUNKS_PER_VALUE; number++)
+        assert_int_equal(write_chunk(UPLOAD, number), ERR_NONE);
+    struct slice last_key = chunk_record(UPLOAD, CHUNKS_PER_VALUE - 1).key;
+    append_unchecked(
+        (struct record){.kind = RECORD_TOMBSTONE, .key = last_key});
+
+    recover();
+    advance_clock(UPLOAD_GRACE_MS);
+    assert_int_equal(the_log->index.count, 0);
+    assert_null(the_log->orphans.oldest);
+}
+
+#define partition_test(function)                               \
+    cmocka_unit_test_setup_teardown(function, partition_setup, \
+                                    partition_teardown)
+
+int main(void) {
+    const struct CMUnitTest tests[] = {
+        partition_test(test_values_that_have_a_key_are_not_listed),
+        partition_test(test_replaced_value_is_dropped_after_a_grace_period),
+        partition_test(test_each_chunk_renews_the_grace_period),
+        partition_test(test_dropped_upload_cannot_be_finished),
+        partition_test(test_late_duplicate_chunk_is_not_appended),
+        partition_test(test_old_duplicate_chunk_does_not_orphan_a_value),
+        partition_test(test_partly_deleted_old_upload_is_dropped),
+    };
+
+    return cmocka_run_group_tests(tests, NULL, NULL);
+}
