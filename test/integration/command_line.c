@@ -77,11 +77,10 @@ static void check_contains_all(const char *text, const char *const *words,
 
 static void check_help(const char *flag) {
     static const char *const flags[] = {
-        "-name",           "-host",         "-listen",     "-port",
-        "-peerPort",       "-dataPath",     "-etcd",       "-add",
-        "-initialCluster", "-replicas",     "-partitions", "-zone",
-        "-sync",           "-maxValue",     "-secretFile", "-dump",
-        "-debug",          "-acceptDamage",
+        "-name",       "-host",  "-listen",  "-port",           "-peerPort",
+        "-dataPath",   "-etcd",  "-add",     "-initialCluster", "-replicas",
+        "-partitions", "-zone",  "-sync",    "-maxValue",       "-secretFile",
+        "-dump",       "-debug", "-salvage",
     };
     static const char *const defaults[] = {"node1", "127.0.0.1", "8000", "9000",
                                            "256",   "second",    "8G"};
@@ -101,13 +100,15 @@ static void test_help_lists_flags_and_defaults(void **state) {
     check_help("--help");
 }
 
-static void test_version_prints_one_line(void **state) {
+static void test_version_names_the_format_and_protocol(void **state) {
     struct command_result result;
 
     (void)state;
     run_command(&result, "%s -version", sandbox.binary);
     check(result.exit_code == 0, "got exit code %d", result.exit_code);
     check(text_is_one_line(result.out), "got:\n%s", result.out);
+    check(number_after(result.out, "disk format") > 0, "got: %s", result.out);
+    check(number_after(result.out, "peer protocol") > 0, "got: %s", result.out);
 }
 
 /* ---- Valid flags */
@@ -231,7 +232,7 @@ int main(void) {
         isolated_test(test_invalid_value_is_a_usage_error),
         isolated_test(test_error_is_not_overwritten_by_later_output),
         isolated_test(test_help_lists_flags_and_defaults),
-        isolated_test(test_version_prints_one_line),
+        isolated_test(test_version_names_the_format_and_protocol),
         isolated_test(test_flag_value_may_follow_an_equals_sign),
         isolated_test(test_flags_accept_their_largest_values),
         isolated_test(test_requests_are_not_logged_without_debug),

@@ -149,11 +149,37 @@ static void test_corrupt_log_does_not_block_other_logs(void **state) {
     server_stop(node);
 }
 
+static void test_salvaged_log_is_compacted_again(void **state) {
+    enum { KEY_COUNT = 20, VALUE_BYTES = 100000, OVERWRITES = 4 };
+    struct server *node = standalone_new("node", 1);
+    char *value = repeated_char('v', VALUE_BYTES);
+    struct command_result salvage;
+
+    (void)state;
+    standalone_start(node);
+    check_request(node, "PUT", "/victim", "victim-value", 201);
+    put_keys(node, KEY_COUNT, value, 201);
+    server_stop(node);
+    corrupt_text(node, "victim-value");
+    run_salvage(&salvage, node->dir);
+    check(salvage.exit_code == 0, "%s", salvage.err);
+
+    standalone_start(node);
+    for (int round = 0; round < OVERWRITES; round++)
+        put_keys(node, KEY_COUNT, value, 204);
+    wait_for_log_smaller_than(node, 0, 3 * KEY_COUNT * VALUE_BYTES);
+    check_keys(node, KEY_COUNT, value);
+    check_value(node, "/_ready", "ready\n");
+    free(value);
+    server_stop(node);
+}
+
 int main(void) {
     const struct CMUnitTest tests[] = {
         isolated_test(test_overwrites_and_deletes_are_reclaimed),
         isolated_test(test_compaction_keeps_up_with_writes),
         isolated_test(test_corrupt_log_does_not_block_other_logs),
+        isolated_test(test_salvaged_log_is_compacted_again),
     };
 
     harness_init(600);

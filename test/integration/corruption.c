@@ -99,31 +99,6 @@ static void test_no_flipped_bit_yields_a_wrong_value(void **state) {
 
 /* ---- Corrupt records */
 
-static struct server *start_node_with_three_keys(void) {
-    struct server *node = standalone_new("node", 1);
-
-    standalone_start(node);
-    check_request(node, "PUT", "/first", "first-value", 201);
-    check_request(node, "PUT", "/middle", "middle-value", 201);
-    check_request(node, "PUT", "/last", "last-value", 201);
-    return node;
-}
-
-/* Flip a bit in the first occurrence of `text` in a node's log. */
-static void corrupt_text(const struct server *node, const char *text) {
-    size_t text_len = strlen(text);
-    size_t offset = 0;
-    size_t len;
-    char *log = log_file_read(node, 0, &len);
-
-    while (offset + text_len <= len &&
-           memcmp(log + offset, text, text_len) != 0)
-        offset++;
-    free(log);
-    check(offset + text_len <= len, "the log does not contain \"%s\"", text);
-    file_flip_bit(log_file_path(node, 0), offset, 0);
-}
-
 static void test_corrupt_value_is_500_until_overwritten(void **state) {
     struct server *node = start_node_with_three_keys();
 
@@ -145,34 +120,13 @@ static void test_corrupt_key_prevents_startup(void **state) {
     corrupt_text(node, "first");
     char *old_log = log_file_read(node, 0, &old_len);
 
-    check(!standalone_try_start(node), "the node started");
-    char *error = server_log(node);
-    check(strstr(error, "-acceptDamage") != NULL,
-          "the error does not say what to do: %s", error);
+    check_startup_fails(node, "-salvage");
 
     char *new_log = log_file_read(node, 0, &new_len);
     check(new_len == old_len && memcmp(new_log, old_log, old_len) == 0,
           "the node modified the corrupt log");
-    free(error);
     free(old_log);
     free(new_log);
-}
-
-static void test_accept_damage_keeps_the_readable_records(void **state) {
-    struct server *node = start_node_with_three_keys();
-
-    (void)state;
-    check_request(node, "PUT", "/middle", "middle-again", 204);
-    server_stop(node);
-    corrupt_text(node, "first");
-    corrupt_text(node, "middle-value");
-
-    server_add_args(node, "-acceptDamage");
-    check(standalone_try_start(node), "the node refused to start");
-    check_value(node, "/middle", "middle-again");
-    check_value(node, "/last", "last-value");
-    check_request(node, "PUT", "/first", "first-again", 201);
-    server_stop(node);
 }
 
 /* ---- Wrong files */
@@ -212,16 +166,16 @@ static void test_swapped_logs_prevent_startup(void **state) {
     check(!standalone_try_start(node), "the node started");
 }
 
-/* The file "node" holds the node's identity. Not even -acceptDamage overrides
- * an error in it. */
+/* The file "node" holds the node's identity. Not even -salvage can repair
+ * it. */
 static void test_corrupt_identity_prevents_startup(void **state) {
     enum { STRIDE = 7 }; /* Sample the bytes, to save time. */
     struct server *node = start_node_with_three_keys();
+    struct command_result salvage;
     char path[2 * MAX_PATH];
 
     (void)state;
     server_stop(node);
-    server_add_args(node, "-acceptDamage");
     snprintf(path, sizeof path, "%s/node", node->dir);
     long size = file_size(path);
     check(size > 0, "%s is missing or empty", path);
@@ -231,6 +185,8 @@ static void test_corrupt_identity_prevents_startup(void **state) {
         file_flip_bit(path, offset, 0);
         check(!standalone_try_start(node),
               "the node started although byte %zu is wrong", offset);
+        run_salvage(&salvage, node->dir);
+        check_command_error(&salvage, EXIT_FAILURE, path);
         file_flip_bit(path, offset, 0);
     }
 }
@@ -240,7 +196,6 @@ int main(void) {
         isolated_test(test_no_flipped_bit_yields_a_wrong_value),
         isolated_test(test_corrupt_value_is_500_until_overwritten),
         isolated_test(test_corrupt_key_prevents_startup),
-        isolated_test(test_accept_damage_keeps_the_readable_records),
         isolated_test(test_log_of_another_cluster_prevents_startup),
         isolated_test(test_swapped_logs_prevent_startup),
         isolated_test(test_corrupt_identity_prevents_startup),

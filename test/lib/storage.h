@@ -1,4 +1,4 @@
-/* Helpers for tests that examine or alter the files of a standalone node. */
+/* Helpers for tests that examine or alter the files of a node. */
 
 #ifndef TEST_STORAGE_H
 #define TEST_STORAGE_H
@@ -48,7 +48,28 @@ static inline bool standalone_try_start(struct server *node) {
     return standalone_wait_startup(node);
 }
 
+/* Check that a node refuses to start, with an error that contains `text`. */
+static inline void check_startup_fails(struct server *node, const char *text) {
+    check(!standalone_try_start(node), "the node started");
+    char *error = server_log(node);
+    check(strstr(error, text) != NULL, "expected \"%s\" in: %s", text, error);
+    free(error);
+}
+
+static inline void run_salvage(struct command_result *result, const char *dir) {
+    run_command(result, "%s -dataPath %s -salvage", sandbox.binary, dir);
+}
+
 /* ---- Files */
+
+/* Run a shell script in a node's data directory, and check that it succeeds. */
+static inline void run_in_data_dir(const struct server *node,
+                                   const char *script) {
+    struct command_result result;
+
+    run_command(&result, "set -e; cd %s; %s", node->dir, script);
+    check(result.exit_code == 0, "%s: %s%s", script, result.out, result.err);
+}
 
 /* Return the path of a partition's log. It is valid until the next call. */
 static inline const char *log_file_path(const struct server *node,
@@ -96,6 +117,21 @@ static inline void file_flip_bit(const char *path, size_t offset, size_t bit) {
     close(fd);
 }
 
+/* Flip a bit in the first occurrence of `text` in partition 0's log. */
+static inline void corrupt_text(const struct server *node, const char *text) {
+    size_t text_len = strlen(text);
+    size_t offset = 0;
+    size_t len;
+    char *log = log_file_read(node, 0, &len);
+
+    while (offset + text_len <= len &&
+           memcmp(log + offset, text, text_len) != 0)
+        offset++;
+    free(log);
+    check(offset + text_len <= len, "the log does not contain \"%s\"", text);
+    file_flip_bit(log_file_path(node, 0), offset, 0);
+}
+
 /* ---- Requests. Each of these uses a new connection. */
 
 /* Send a request, whose body may be NULL, and check the response's status. */
@@ -137,6 +173,17 @@ static inline char *repeated_char(char character, size_t len) {
     memset(text, character, len);
     text[len] = '\0';
     return text;
+}
+
+/* Start a node with one partition, and store /first, /middle and /last. */
+static inline struct server *start_node_with_three_keys(void) {
+    struct server *node = standalone_new("node", 1);
+
+    standalone_start(node);
+    check_request(node, "PUT", "/first", "first-value", 201);
+    check_request(node, "PUT", "/middle", "middle-value", 201);
+    check_request(node, "PUT", "/last", "last-value", 201);
+    return node;
 }
 
 #endif

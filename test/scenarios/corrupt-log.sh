@@ -1,7 +1,7 @@
 #!/bin/sh
 # A log is corrupted while its node is stopped. The node refuses to start and
-# names the file. Once the operator has deleted the file, the node fetches the
-# partition from the other replicas.
+# names the file. Once the operator has run -salvage, the node fetches the lost
+# records from the other replicas.
 . test/lib/scenario.sh
 
 # This offset is in the middle of the log, where corruption cannot be mistaken
@@ -23,10 +23,14 @@ expect_exit n3 1
 tail -n 1 "$dir/n3.log" | grep -qF "$log_name" ||
     fail "the error message does not name $log_name"
 
-rm "$largest_log"
+"$ESTORAJE" -dataPath "$dir/n3" -salvage >"$dir/report" 2>&1 ||
+    fail "-salvage failed: $(cat "$dir/report")"
+grep -q "^$log_name: dropped" "$dir/report" ||
+    fail "-salvage did not report the loss: $(cat "$dir/report")"
+
 start_cluster_node 3
 wait_until_ready 3
 wait_until_rebalanced 3
 expect_fixed_keys 3 '?stale'
 
-pass "n3 reported that $log_name was corrupt, and recovered without it"
+pass "n3 reported that $log_name was corrupt, and recovered after -salvage"

@@ -1,0 +1,322 @@
+/* A node refuses to start if a log is missing or corrupt. -salvage makes the
+ * directory usable again and reports what was lost. */
+
+#include "../lib/storage.h"
+
+enum { CHUNK_BYTES = 256 << 10 }; /* The server's chunk size. */
+
+/* Run -salvage and return its report, which is valid until the next command. */
+static const char *salvage(const struct server *node) {
+    struct command_result result;
+
+    run_salvage(&result, node->dir);
+    check(result.exit_code == 0, "exit code %d: %s", result.exit_code,
+          result.err);
+    return result.out;
+}
+
+static void check_report(const char *report, const char *text) {
+    check(strstr(report, text) != NULL, "expected \"%s\" in:\n%s", text,
+          report);
+}
+
+/* ---- Missing logs */
+
+/* Even an empty log is required, since nothing else says that it was empty. */
+static void test_missing_log_prevents_startup(void **state) {
+    struct server *node = standalone_new("node", 4);
+
+    (void)state;
+    standalone_start(node);
+    server_kill(node);
+    run_in_data_dir(node, "rm 002.log");
+    check_startup_fails(node, "002.log is missing");
+
+    /* The failed start must not have created the file. */
+    check_startup_fails(node, "-salvage");
+
+    const char *report = salvage(node);
+    check_report(report, "002.log: missing");
+    check_report(report, "repaired 1 of 4 logs");
+    standalone_start(node);
+    server_stop(node);
+}
+
+static void test_directory_without_logs_prevents_startup(void **state) {
+    struct server *node = start_node_with_three_keys();
+
+    (void)state;
+    server_stop(node);
+    run_in_data_dir(node, "rm *.log");
+    check_startup_fails(node, "000.log is missing");
+}
+
+static void test_emptied_log_prevents_startup(void **state) {
+    struct server *node = start_node_with_three_keys();
+
+    (void)state;
+    server_stop(node);
+    run_in_data_dir(node, ": >000.log");
+    check_startup_fails(node, "000.log is corrupt");
+
+    check_report(salvage(node), "records may be missing");
+    standalone_start(node);
+    check_request(node, "PUT", "/first", "first-again", 201);
+    server_stop(node);
+}
+
+/* ---- Corrupt logs of a standalone node */
+
+static void test_intact_log_is_not_changed(void **state) {
+    struct server *node = start_node_with_three_keys();
+
+    (void)state;
+    server_stop(node);
+    run_in_data_dir(node, "cp 000.log original");
+    check_report(salvage(node), "repaired 0 of 1 logs");
+    run_in_data_dir(node, "cmp 000.log original; test ! -e 000.bad");
+}
+
+static void test_corrupt_value_does_not_revive_an_older_one(void **state) {
+    struct server *node = start_node_with_three_keys();
+
+    (void)state;
+    check_request(node, "PUT", "/middle", "middle-again", 204);
+    check_request(node, "PUT", "/last", "last-again", 204);
+    server_stop(node);
+    corrupt_text(node, "middle-again");
+
+    check_report(salvage(node), "dropped a corrupt value of the key /middle\n");
+    standalone_start(node);
+    check_value(node, "/first", "first-value");
+    check_request(node, "GET", "/middle", NULL, 404);
+    check_value(node, "/last", "last-again");
+    server_stop(node);
+}
+
+static void test_records_after_corrupt_ones_are_kept(void **state) {
+    struct server *node = start_node_with_three_keys();
+
+    (void)state;
+    check_request(node, "PUT", "/middle", "middle-again", 204);
+    server_stop(node);
+    corrupt_text(node, "first");
+    corrupt_text(node, "middle-value");
+
+    /* The first record has a header of 32 bytes, a key and a value. */
+    check_report(salvage(node), "000.log: dropped 48 bytes at offset 64\n");
+    standalone_start(node);
+    check_value(node, "/middle", "middle-again");
+    check_value(node, "/last", "last-value");
+    check_request(node, "PUT", "/first", "first-again", 201);
+    server_stop(node);
+}
+
+static void test_large_value_with_a_lost_chunk_is_deleted(void **state) {
+    static const char marker[] = "in-the-second-chunk";
+    struct server *node = start_node_with_three_keys();
+    char *value = repeated_char('L', 3 * CHUNK_BYTES);
+
+    (void)state;
+    memcpy(value + CHUNK_BYTES, marker, strlen(marker));
+    check_request(node, "PUT", "/broken", value, 201);
+    check_request(node, "PUT", "/intact", value, 201);
+    server_stop(node);
+    corrupt_text(node, marker);
+
+    check_report(salvage(node), "dropped a corrupt value of the key /broken\n");
+    standalone_start(node);
+    check_request(node, "GET", "/broken", NULL, 404);
+    check_value(node, "/intact", value);
+    free(value);
+    server_stop(node);
+}
+
+static void test_records_survive_a_corrupt_header(void **state) {
+    enum { CLUSTER_ID_OFFSET = 8 };
+    struct server *node = start_node_with_three_keys();
+
+    (void)state;
+    server_stop(node);
+    file_flip_bit(log_file_path(node, 0), CLUSTER_ID_OFFSET, 0);
+    check_startup_fails(node, "000.log is corrupt at byte 0");
+
+    check_report(salvage(node), "the header was corrupt");
+    standalone_start(node);
+    check_value(node, "/first", "first-value");
+    check_value(node, "/last", "last-value");
+    server_stop(node);
+}
+
+static void test_original_is_kept_and_never_overwritten(void **state) {
+    struct server *node = start_node_with_three_keys();
+    struct command_result result;
+
+    (void)state;
+    server_stop(node);
+    corrupt_text(node, "first");
+    run_in_data_dir(node, "cp 000.log original");
+    check_report(salvage(node), "the original is now 000.bad");
+    run_in_data_dir(node, "cmp 000.bad original");
+    check_report(salvage(node), "repaired 0 of 1 logs");
+
+    corrupt_text(node, "middle");
+    run_salvage(&result, node->dir);
+    check(result.exit_code == EXIT_FAILURE, "exit code %d", result.exit_code);
+    check_report(result.err, "000.bad");
+    run_in_data_dir(node, "cmp 000.bad original; rm 000.bad");
+
+    check_report(salvage(node), "repaired 1 of 1 logs");
+    standalone_start(node);
+    check_value(node, "/last", "last-value");
+    server_stop(node);
+}
+
+/* tar notes a file's size before it reads the contents. If the node syncs in
+ * between, the header in the archive promises records that are not there. */
+static void test_copy_with_a_newer_header_becomes_usable(void **state) {
+    struct server *node = start_node_with_three_keys();
+    long noted_size = log_file_size(node, 0);
+
+    (void)state;
+    check_request(node, "PUT", "/middle", "middle-again", 204);
+    server_stop(node);
+    int result = truncate(log_file_path(node, 0), noted_size);
+    check(result == 0, "cannot truncate the log: %s", strerror(errno));
+    check_startup_fails(node, "-salvage");
+
+    check_report(salvage(node), "had been synced");
+    standalone_start(node);
+    check_value(node, "/first", "first-value");
+    check_value(node, "/middle", "middle-value");
+    check_value(node, "/last", "last-value");
+    server_stop(node);
+}
+
+/* ---- Directories that must be left as they are */
+
+static void test_directory_of_a_running_node_is_rejected(void **state) {
+    struct server *node = start_node_with_three_keys();
+    struct command_result result;
+
+    (void)state;
+    corrupt_text(node, "middle-value");
+    run_salvage(&result, node->dir);
+    check_command_error(&result, EXIT_FAILURE, "no other node is using it");
+    run_in_data_dir(node, "test ! -e 000.bad");
+    check_value(node, "/last", "last-value");
+    server_stop(node);
+}
+
+static void test_mistyped_directory_is_not_created(void **state) {
+    struct server *node = server_new("node");
+    struct command_result result;
+
+    (void)state;
+    run_salvage(&result, node->dir);
+    check_command_error(&result, EXIT_FAILURE, node->dir);
+    check(file_size(node->dir) < 0, "%s was created", node->dir);
+}
+
+/* ---- A node in a cluster */
+
+enum { NODE_COUNT = 3 };
+
+static void wait_for_stable_cluster(struct server *const *nodes) {
+    for (int i = 0; i < NODE_COUNT; i++)
+        wait_until(server_sees_stable_cluster(nodes[i], NODE_COUNT),
+                   2 * TIMEOUT_MS, "%s does not see a stable cluster",
+                   nodes[i]->name);
+}
+
+/* Start a cluster with one partition, and store three keys in it. */
+static void start_cluster(struct server **nodes) {
+    etcd_start();
+    for (int i = 0; i < NODE_COUNT; i++) {
+        int port = port_reserve_pair();
+        char name[32];
+
+        snprintf(name, sizeof name, "node%d", i);
+        nodes[i] = server_new(name);
+        server_add_args(nodes[i], "-name %s -port %d -peerPort %d", name, port,
+                        port - 1);
+        server_add_args(nodes[i], "-partitions 1 -etcd %s", etcd_url);
+        server_start(nodes[i]);
+        server_wait_ready(nodes[i]);
+    }
+    wait_for_stable_cluster(nodes);
+    check_request(nodes[0], "PUT", "/first", "first-value", 201);
+    check_request(nodes[0], "PUT", "/middle", "middle-value", 201);
+    check_request(nodes[0], "PUT", "/last", "last-value", 201);
+}
+
+static void check_record_count(const struct server *node, size_t expected) {
+    struct command_result dump;
+
+    run_command(&dump, "%s -dump %s", sandbox.binary, log_file_path(node, 0));
+    check(text_count(dump.out, "\n") == expected, "expected %zu records:\n%s",
+          expected, dump.out);
+}
+
+/* Start the first node, check that its own log has all keys, and stop it. */
+static void check_first_node_catches_up(struct server *const *nodes) {
+    server_start(nodes[0]);
+    server_wait_ready(nodes[0]);
+    wait_for_stable_cluster(nodes);
+    check_value(nodes[0], "/first?stale", "first-value");
+    check_value(nodes[0], "/middle?stale", "middle-value");
+    check_value(nodes[0], "/last?stale", "last-value");
+    server_stop(nodes[0]);
+}
+
+static void test_salvaged_replica_fetches_what_it_lost(void **state) {
+    enum { HORIZON_OFFSET = 24 };
+    struct server *nodes[NODE_COUNT];
+
+    (void)state;
+    start_cluster(nodes);
+    struct server *node = nodes[0];
+    server_stop(node);
+
+    print_step("a missing log");
+    run_in_data_dir(node, "rm 000.log");
+    check_startup_fails(node, "000.log is missing");
+    check_report(salvage(node), "from the other replicas");
+    check_first_node_catches_up(nodes);
+
+    print_step("a corrupt value, after which no record may be kept");
+    corrupt_text(node, "middle-value");
+    check_report(salvage(node), "000.log: dropped");
+    check_record_count(node, 1);
+    check_first_node_catches_up(nodes);
+
+    print_step("a corrupt header, without which no record may be kept");
+    run_in_data_dir(node, "rm 000.bad");
+    file_flip_bit(log_file_path(node, 0), HORIZON_OFFSET, 0);
+    check_startup_fails(node, "000.log is corrupt");
+    check_report(salvage(node), "the header was corrupt");
+    check_record_count(node, 0);
+    check_first_node_catches_up(nodes);
+}
+
+int main(void) {
+    const struct CMUnitTest tests[] = {
+        isolated_test(test_missing_log_prevents_startup),
+        isolated_test(test_directory_without_logs_prevents_startup),
+        isolated_test(test_emptied_log_prevents_startup),
+        isolated_test(test_intact_log_is_not_changed),
+        isolated_test(test_corrupt_value_does_not_revive_an_older_one),
+        isolated_test(test_records_after_corrupt_ones_are_kept),
+        isolated_test(test_large_value_with_a_lost_chunk_is_deleted),
+        isolated_test(test_records_survive_a_corrupt_header),
+        isolated_test(test_original_is_kept_and_never_overwritten),
+        isolated_test(test_copy_with_a_newer_header_becomes_usable),
+        isolated_test(test_directory_of_a_running_node_is_rejected),
+        isolated_test(test_mistyped_directory_is_not_created),
+        isolated_test(test_salvaged_replica_fetches_what_it_lost),
+    };
+
+    sandbox_prefer_memory(1);
+    harness_init(300);
+    return cmocka_run_group_tests(tests, NULL, NULL);
+}
