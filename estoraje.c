@@ -7052,6 +7052,11 @@ static void request_forward(struct request *request, unsigned slot) {
     if (peer_is_unreachable(slot) || link == NULL || !link->is_established)
         return;
 
+    /* A peer that has never granted us a lease may not know yet that we have
+     * joined. It would close the link, and a write would end with 504. */
+    if (node->peers[slot].lease_held_until == 0)
+        return;
+
     /* Just before the deadline, the result would probably come too late. We
      * could then no longer tell the client that nothing was written. */
     if (node->now + FORWARD_MIN_LEFT_MS > request->deadline)
