@@ -278,28 +278,50 @@ static void test_isolated_node_is_not_ready(void **state) {
     server_wait_response(c, "/_ready", 200, "ready", TIMEOUT_MS);
 }
 
-/* The node cannot join while etcd is paused, so the request is certain to
- * arrive too early. */
-static void test_request_to_a_starting_node_waits(void **state) {
-    static const char request[] = "GET /0 HTTP/1.1\r\nHost: h\r\n\r\n";
+/* Send a request to c as soon as it listens. Do not wait for the response. */
+static struct client send_to_c(const char *method, int key) {
     struct client client = client_make(c->port);
+    char request[64];
+
+    snprintf(request, sizeof request, "%s /%d HTTP/1.1\r\nHost: h\r\n\r\n",
+             method, key);
+    wait_until(client_connect(&client), TIMEOUT_MS, "c does not listen");
+    assert_true(client_send(&client, request, strlen(request)));
+    return client;
+}
+
+static void check_response(struct client *client, int expected_status) {
+    int status = client_read_response(client, false);
+
+    check(status == expected_status, "expected %d, got %d %s", expected_status,
+          status, client->body);
+    client_free(client);
+}
+
+/* The node cannot join while etcd is paused, so the requests are certain to
+ * arrive too early. It is also the first node to learn that it has joined, and
+ * must not forward a write to a leader that does not know that yet. */
+static void test_requests_to_a_starting_node_wait(void **state) {
+    enum { DELETES = 8 };
+    struct client deletes[DELETES];
 
     (void)state;
     server_stop(c);
+    wait_for_partitions_on_c(0);
     server_pause(etcd);
     server_start(c);
-    wait_until(client_connect(&client), TIMEOUT_MS, "c does not listen");
-    assert_true(client_send(&client, request, strlen(request)));
+    struct client get = send_to_c("GET", DELETES);
+    for (int key = 0; key < DELETES; key++)
+        deletes[key] = send_to_c("DELETE", key);
 
     /* A load balancer's check does not wait. */
     int status = request_status(c->port, "GET", "/_ready");
     check(status == 503, "/_ready returned %d", status);
 
     server_resume(etcd);
-    status = client_read_response(&client, false);
-    check(status == 200, "got %d %s", status, client.body);
-    assert_string_equal(client.body, "1");
-    client_free(&client);
+    check_response(&get, 200);
+    for (int key = 0; key < DELETES; key++)
+        check_response(&deletes[key], 204);
 }
 
 /* ---- Nodes that do not belong together */
@@ -373,7 +395,7 @@ int main(void) {
         cluster_test(test_node_survives_without_file_descriptors),
         cluster_test(test_gauges_count_what_is_wrong),
         cluster_test(test_isolated_node_is_not_ready),
-        cluster_test(test_request_to_a_starting_node_waits),
+        cluster_test(test_requests_to_a_starting_node_wait),
         cluster_test(test_wrong_secret_is_named),
         cluster_test(test_other_peer_protocol_is_rejected_and_named),
     };
