@@ -40,6 +40,7 @@
  *   * Heartbeats and leases         links, failure detection and leases
  *   * Replication                   the protocol and why it is safe
  *   * Compaction                    reclaiming disk space
+ *     View summaries                what a new view changes, for the log
  *   * Reconfiguration               planning and adopting the next view
  *     etcd                          compare-and-swap on the view
  *   * Request processing            reads, writes, listings and forwarding
@@ -47,7 +48,9 @@
  *     Large values                  chunks, manifests and their removal
  *     Routes                        status pages and administration
  *     Clients                       from a request's bytes to its response
- *     Startup                       flags, the sidecar, -salvage
+ *     Command line                  flags and their validation
+ *     Data directory                the node's identity, -dump and -salvage
+ *     Startup                       the etcd sidecar, ports and threads
  *     Event loop                    timers, poll() and shutdown
  *
  * WHERE TO LOOK
@@ -518,7 +521,7 @@ struct client {
     bool is_closing;          /* We have queued our last response. */
 
     /* The headers of the current request. */
-    uint64_t header_wait_since;
+
     size_t scanned_bytes; /* See http_find_headers_end(). */
     struct buf headers;
     struct http http;
@@ -568,6 +571,7 @@ struct conn {
     bool is_established;
     bool is_dead; /* It will be freed at the end of this iteration. */
     uint64_t last_io_at;
+    uint64_t exchange_started_at; /* We last sent, or new input began. */
     uint64_t last_received_runtime;
     struct buf in, out;
     struct client client; /* Only for CONN_CLIENT. */
@@ -2639,7 +2643,9 @@ static enum error http_find_headers_end(struct slice input, size_t *scanned,
         if (!has_line)
             return ERR_NONE;
         *scanned = end;
-        if (line.len <= strlen("\r")) {
+
+        /* The empty line consists of its CR. http_parse() checks that. */
+        if (line.len <= 1) {
             *len = end;
             return ERR_NONE;
         }
@@ -2954,8 +2960,8 @@ static bool etag_list_matches(struct slice list, uint64_t version,
             tag = slice_skip(tag, strlen("W/"));
         if (slice_equals(tag, "*"))
             return true;
-        if (tag.len != ETAG_DIGITS + strlen("\"\""))
-            continue;
+        if (tag.len != ETAG_DIGITS + 2)
+            continue; /* Ours are always this long, with their quotes. */
 
         struct slice digits = {tag.data + 1, ETAG_DIGITS};
         uint64_t listed;
@@ -3126,7 +3132,7 @@ static int conn_receive(struct conn *conn) {
         conn->in.len += (size_t)received;
         return 0;
     }
-    conn->client.header_wait_since = node->now;
+    conn->exchange_started_at = node->now;
     buf_shrink(&conn->in);
     buf_add(&conn->in, space, (size_t)received);
     return 0;
@@ -3143,7 +3149,7 @@ static void conn_flush(struct conn *conn) {
         return;
     conn->is_established = true;
     conn->last_io_at = node->now;
-    conn->client.header_wait_since = node->now;
+    conn->exchange_started_at = node->now;
     conn->out.consumed += (size_t)sent;
     buf_shrink(&conn->out);
 }
@@ -3627,7 +3633,7 @@ static struct view *view_parse(struct slice text) {
     return NULL;
 }
 
-/* ---- Files in the data directory. */
+/* ---- Saving the view and our identity. */
 
 enum durability { UNSYNCED, SYNCED };
 
@@ -5617,6 +5623,134 @@ static void compaction_step(struct compaction *compaction, int max_records) {
     compaction_start_next(compaction);
 }
 
+/* ------------------------------------------------------------- View summaries
+ *
+ * Whenever we adopt a view, we log one line that says what has changed and why.
+ * A view does not record why it was proposed, so we infer the reasons from what
+ * this node knows. Changes are counted, because a single event usually affects
+ * hundreds of partitions.
+ */
+
+enum view_change {
+    CHANGE_PROMOTED,
+    CHANGE_EVICTED_UNREACHABLE,
+    CHANGE_EVICTED_SLOW,
+    CHANGE_EVICTED_FAILED,
+    CHANGE_DROPPED,
+    CHANGE_LEADS_AFTER_FAILURE,
+    CHANGE_LEADS_AFTER_TRANSFER,
+    CHANGE_LEADS_AS_PREFERRED,
+    CHANGE_KINDS
+};
+
+static const struct {
+    const char *action, *reason;
+} view_change_table[] = {
+    [CHANGE_PROMOTED] = {"promoted in", "caught up"},
+    [CHANGE_EVICTED_UNREACHABLE] = {"evicted from", "unreachable"},
+    [CHANGE_EVICTED_SLOW] = {"evicted from", "slow"},
+    [CHANGE_EVICTED_FAILED] = {"evicted from", "failed or stalled"},
+    [CHANGE_DROPPED] = {"removed from", "assigned elsewhere"},
+    [CHANGE_LEADS_AFTER_FAILURE] = {"now leads", "failover"},
+    [CHANGE_LEADS_AFTER_TRANSFER] = {"now leads", "leadership transfer"},
+    [CHANGE_LEADS_AS_PREFERRED] = {"now leads", "preferred leader"},
+};
+
+static enum view_change removal_reason(unsigned partition_id, unsigned slot) {
+    if (peer_is_unreachable(slot))
+        return CHANGE_EVICTED_UNREACHABLE;
+    if (!ring_assigns(partition_id, slot))
+        return CHANGE_DROPPED;
+    return node_health(slot) == HEALTH_SLOW ? CHANGE_EVICTED_SLOW
+                                            : CHANGE_EVICTED_FAILED;
+}
+
+static enum view_change leader_change_reason(unsigned partition_id,
+                                             unsigned old_leader) {
+    const struct replica_set *set = &node->view->replica_sets[partition_id];
+    bool was_evicted = !replica_set_contains(set, old_leader) &&
+                       ring_assigns(partition_id, old_leader);
+
+    if (was_evicted || peer_is_unreachable(old_leader))
+        return CHANGE_LEADS_AFTER_FAILURE;
+    if (ring_rank(partition_id, set->slots[0]) <
+        ring_rank(partition_id, old_leader))
+        return CHANGE_LEADS_AS_PREFERRED;
+
+    /* The old leader is stopping, or its log was behind (rule 1). */
+    return CHANGE_LEADS_AFTER_TRANSFER;
+}
+
+/* Describe how the partitions of one node differ from those in the old view. */
+static void view_describe_replicas(struct buf *out, const struct view *old,
+                                   unsigned slot) {
+    const struct member *member = &node->view->members[slot];
+    const char *name =
+        member_exists(member) ? member->name : old->members[slot].name;
+    unsigned counts[CHANGE_KINDS] = {0};
+
+    for (unsigned i = 0; i < node->partition_count; i++) {
+        const struct replica_set *before = &old->replica_sets[i];
+        const struct replica_set *after = &node->view->replica_sets[i];
+        bool was_replica = replica_set_contains(before, slot);
+        bool is_replica = replica_set_contains(after, slot);
+
+        if (is_replica && !was_replica)
+            counts[CHANGE_PROMOTED]++;
+        if (was_replica && !is_replica)
+            counts[removal_reason(i, slot)]++;
+        if (after->slots[0] == slot && before->slots[0] != slot)
+            counts[leader_change_reason(i, before->slots[0])]++;
+    }
+    for (unsigned kind = 0; kind < CHANGE_KINDS; kind++)
+        if (counts[kind] > 0)
+            buf_printf(out, "; %s %s %u partition%s (%s)", name,
+                       view_change_table[kind].action, counts[kind],
+                       counts[kind] == 1 ? "" : "s",
+                       view_change_table[kind].reason);
+}
+
+/* Describe how the member in one slot has changed. */
+static void view_describe_member(struct buf *out, const struct member *before,
+                                 const struct member *after) {
+    static const char *const status_changes[] = {
+        [MEMBER_JOINING] = "is joining",
+        [MEMBER_READY] = "is ready",
+        [MEMBER_LEAVING] = "is being decommissioned",
+        [MEMBER_FORCED] = "is being force-removed"};
+    bool is_same_directory = before->directory_id == after->directory_id;
+
+    if (member_exists(before) && !is_same_directory)
+        buf_printf(out, "; %s has left", before->name);
+    if (!member_exists(after))
+        return;
+    if (is_same_directory && before->incarnation != after->incarnation)
+        buf_printf(out, "; %s restarted", after->name);
+    if (!is_same_directory || before->status != after->status)
+        buf_printf(out, "; %s %s", after->name, status_changes[after->status]);
+}
+
+/* Log one line that compares the current view with `old`, which may be NULL. */
+static void view_announce_changes(const struct view *old) {
+    static const struct member nobody;
+    struct buf text = {0};
+
+    for (unsigned slot = 0; slot < NODES_MAX; slot++) {
+        const struct member *before =
+            old != NULL ? &old->members[slot] : &nobody;
+        const struct member *after = &node->view->members[slot];
+
+        view_describe_member(&text, before, after);
+        if (old != NULL && (member_exists(before) || member_exists(after)))
+            view_describe_replicas(&text, old, slot);
+    }
+    if (text.len == 0)
+        buf_printf(&text, "; new epochs with the same replicas");
+    server_log("info", "adopted view %" PRIu64 ": %s", node->view->number,
+               (const char *)text.data + strlen("; "));
+    buf_free(&text);
+}
+
 /* ----------------------------------------------------------- Reconfiguration
  *
  * The cluster has no coordinator. On every tick, each node works out from
@@ -6045,132 +6179,6 @@ static bool plan_next_view(void) {
     return has_new_epoch || !view_has_same_members(next, view);
 }
 
-/* ---- Logging what a new view changes.
- *
- * A view does not record why it was proposed, so we infer the reasons from what
- * this node knows. Changes are counted, because a single event usually affects
- * hundreds of partitions. */
-
-enum view_change {
-    CHANGE_PROMOTED,
-    CHANGE_EVICTED_UNREACHABLE,
-    CHANGE_EVICTED_SLOW,
-    CHANGE_EVICTED_FAILED,
-    CHANGE_DROPPED,
-    CHANGE_LEADS_AFTER_FAILURE,
-    CHANGE_LEADS_AFTER_TRANSFER,
-    CHANGE_LEADS_AS_PREFERRED,
-    CHANGE_KINDS
-};
-
-static const struct {
-    const char *action, *reason;
-} view_change_table[] = {
-    [CHANGE_PROMOTED] = {"promoted in", "caught up"},
-    [CHANGE_EVICTED_UNREACHABLE] = {"evicted from", "unreachable"},
-    [CHANGE_EVICTED_SLOW] = {"evicted from", "slow"},
-    [CHANGE_EVICTED_FAILED] = {"evicted from", "failed or stalled"},
-    [CHANGE_DROPPED] = {"removed from", "assigned elsewhere"},
-    [CHANGE_LEADS_AFTER_FAILURE] = {"now leads", "failover"},
-    [CHANGE_LEADS_AFTER_TRANSFER] = {"now leads", "leadership transfer"},
-    [CHANGE_LEADS_AS_PREFERRED] = {"now leads", "preferred leader"},
-};
-
-static enum view_change removal_reason(unsigned partition_id, unsigned slot) {
-    if (peer_is_unreachable(slot))
-        return CHANGE_EVICTED_UNREACHABLE;
-    if (!ring_assigns(partition_id, slot))
-        return CHANGE_DROPPED;
-    return node_health(slot) == HEALTH_SLOW ? CHANGE_EVICTED_SLOW
-                                            : CHANGE_EVICTED_FAILED;
-}
-
-static enum view_change leader_change_reason(unsigned partition_id,
-                                             unsigned old_leader) {
-    const struct replica_set *set = &node->view->replica_sets[partition_id];
-    bool was_evicted = !replica_set_contains(set, old_leader) &&
-                       ring_assigns(partition_id, old_leader);
-
-    if (was_evicted || peer_is_unreachable(old_leader))
-        return CHANGE_LEADS_AFTER_FAILURE;
-    if (ring_rank(partition_id, set->slots[0]) <
-        ring_rank(partition_id, old_leader))
-        return CHANGE_LEADS_AS_PREFERRED;
-
-    /* The old leader is stopping, or its log was behind (rule 1). */
-    return CHANGE_LEADS_AFTER_TRANSFER;
-}
-
-/* Describe how the partitions of one node differ from those in the old view. */
-static void view_describe_replicas(struct buf *out, const struct view *old,
-                                   unsigned slot) {
-    const struct member *member = &node->view->members[slot];
-    const char *name =
-        member_exists(member) ? member->name : old->members[slot].name;
-    unsigned counts[CHANGE_KINDS] = {0};
-
-    for (unsigned i = 0; i < node->partition_count; i++) {
-        const struct replica_set *before = &old->replica_sets[i];
-        const struct replica_set *after = &node->view->replica_sets[i];
-        bool was_replica = replica_set_contains(before, slot);
-        bool is_replica = replica_set_contains(after, slot);
-
-        if (is_replica && !was_replica)
-            counts[CHANGE_PROMOTED]++;
-        if (was_replica && !is_replica)
-            counts[removal_reason(i, slot)]++;
-        if (after->slots[0] == slot && before->slots[0] != slot)
-            counts[leader_change_reason(i, before->slots[0])]++;
-    }
-    for (unsigned kind = 0; kind < CHANGE_KINDS; kind++)
-        if (counts[kind] > 0)
-            buf_printf(out, "; %s %s %u partition%s (%s)", name,
-                       view_change_table[kind].action, counts[kind],
-                       counts[kind] == 1 ? "" : "s",
-                       view_change_table[kind].reason);
-}
-
-/* Describe how the member in one slot has changed. */
-static void view_describe_member(struct buf *out, const struct member *before,
-                                 const struct member *after) {
-    static const char *const status_changes[] = {
-        [MEMBER_JOINING] = "is joining",
-        [MEMBER_READY] = "is ready",
-        [MEMBER_LEAVING] = "is being decommissioned",
-        [MEMBER_FORCED] = "is being force-removed"};
-    bool is_same_directory = before->directory_id == after->directory_id;
-
-    if (member_exists(before) && !is_same_directory)
-        buf_printf(out, "; %s has left", before->name);
-    if (!member_exists(after))
-        return;
-    if (is_same_directory && before->incarnation != after->incarnation)
-        buf_printf(out, "; %s restarted", after->name);
-    if (!is_same_directory || before->status != after->status)
-        buf_printf(out, "; %s %s", after->name, status_changes[after->status]);
-}
-
-/* Log one line that compares the current view with `old`, which may be NULL. */
-static void view_announce_changes(const struct view *old) {
-    static const struct member nobody;
-    struct buf text = {0};
-
-    for (unsigned slot = 0; slot < NODES_MAX; slot++) {
-        const struct member *before =
-            old != NULL ? &old->members[slot] : &nobody;
-        const struct member *after = &node->view->members[slot];
-
-        view_describe_member(&text, before, after);
-        if (old != NULL && (member_exists(before) || member_exists(after)))
-            view_describe_replicas(&text, old, slot);
-    }
-    if (text.len == 0)
-        buf_printf(&text, "; new epochs with the same replicas");
-    server_log("info", "adopted view %" PRIu64 ": %s", node->view->number,
-               (const char *)text.data + strlen("; "));
-    buf_free(&text);
-}
-
 /* ---- Adopting a view. */
 
 /* Create the partitions, unless there already are `count` of them. The count
@@ -6530,12 +6538,19 @@ static void etcd_fail_call(struct etcd *etcd, enum etcd_problem problem) {
 }
 
 /* Choose the server for the next call. Polls visit every server in turn, so
- * that we know which ones work. A swap skips those that do not, if it can. */
+ * that we know which ones work. A swap goes to the next one that works, if any
+ * does. */
 static void etcd_choose_server(struct etcd *etcd) {
-    for (unsigned i = 0; i <= etcd->server_count; i++) {
-        etcd->current = (etcd->current + 1) % etcd->server_count;
-        if (!etcd->is_swap || etcd->servers[etcd->current].problem == ETCD_OK)
+    etcd->current = (etcd->current + 1) % etcd->server_count;
+    if (!etcd->is_swap)
+        return;
+    for (unsigned i = 0; i < etcd->server_count; i++) {
+        unsigned candidate = (etcd->current + i) % etcd->server_count;
+
+        if (etcd->servers[candidate].problem == ETCD_OK) {
+            etcd->current = candidate;
             return;
+        }
     }
 }
 
@@ -6753,7 +6768,7 @@ static void client_handle_result(struct conn *conn,
 
 /* A 404 only says that a key is absent, so it does not count as an error. */
 static bool result_is_error(const struct result *result) {
-    return result->status > 404;
+    return result->status >= 400 && result->status != 404;
 }
 
 static bool request_is_from_peer(const struct request *request) {
@@ -8665,11 +8680,15 @@ static void respond_range(struct conn *conn, unsigned status,
     }
 }
 
-/* Respond to a GET or HEAD of a key that exists. */
-static void respond_value(struct conn *conn, const struct record *record) {
+/* Respond to a GET or HEAD of a key that exists, given its verified record. */
+static void respond_value(struct conn *conn, struct slice encoded) {
     const struct http *http = &conn->client.http;
-    bool is_large = record->kind == RECORD_MANIFEST;
-    uint64_t size = is_large ? manifest_decode(record).size : record->value.len;
+    struct record record;
+
+    if (!record_decode_prefix(encoded, &record))
+        panic("a verified record is invalid");
+    bool is_large = record.kind == RECORD_MANIFEST;
+    uint64_t size = is_large ? manifest_decode(&record).size : record.value.len;
     struct byte_range range = {0, size};
     unsigned status = 200;
 
@@ -8678,11 +8697,11 @@ static void respond_value(struct conn *conn, const struct record *record) {
                        http->if_range.data == NULL;
 
     if (http->if_match.data != NULL &&
-        !etag_list_matches(http->if_match, record->version, ETAG_STRONG)) {
+        !etag_list_matches(http->if_match, record.version, ETAG_STRONG)) {
         respond_error(conn, ERR_PRECONDITION_FAILED, "");
         return;
     }
-    if (etag_list_matches(http->if_none_match, record->version, ETAG_WEAK))
+    if (etag_list_matches(http->if_none_match, record.version, ETAG_WEAK))
         status = 304;
     else if (wants_range && http_parse_range(http->range, size, &range))
         status = 206;
@@ -8695,14 +8714,13 @@ static void respond_value(struct conn *conn, const struct record *record) {
         buf_printf(&conn->out,
                    "\r\nContent-Range: bytes %" PRIu64 "-%" PRIu64 "/%" PRIu64,
                    range.start, range.end - 1, size);
-    respond_range(conn, status, record, range);
+    respond_range(conn, status, &record, range);
 }
 
 /* Take the result of a client's request, and either respond or carry on. */
 static void client_handle_result(struct conn *conn,
                                  const struct result *result) {
     struct client *client = &conn->client;
-    struct record record;
 
     client->has_pending_request = false;
     conn_schedule(conn);
@@ -8715,8 +8733,8 @@ static void client_handle_result(struct conn *conn,
         listing_add_result(&client->listing, result);
     } else if (transfer_is_at_chunk(client)) {
         upload_handle_chunk_stored(conn);
-    } else if (record_decode_prefix(result->body, &record)) {
-        respond_value(conn, &record);
+    } else if (http_is_read(&client->http) && result->status == 200) {
+        respond_value(conn, result->body);
     } else {
         response_begin(conn, result->status);
         if (http_has_value(&client->http))
@@ -8999,31 +9017,14 @@ static bool client_step(struct conn *conn) {
     return has_advanced && !client->is_paused;
 }
 
-/* ------------------------------------------------------------------- Startup
+/* --------------------------------------------------------------- Command line
  *
- * node_start() checks the command line before it creates any file, then locks
- * the data directory, loads the node's identity and opens the client port. The
- * event loop does the rest: it recovers the logs, opens the peer port, joins
- * the view, catches up, and finally prints "ready".
- *
- * The data directory contains these files:
- *
- *   NNN.log    the log of partition NNN; NNN.new while it is being compacted
- *   NNN.bad    a corrupt log that -salvage has replaced
- *   node       this node's identity
- *   view       a copy of the latest view
- *   reserve.N  disk space that is set aside for deletes
- *   lock       locked while a process uses the directory
- *   etcd/      the etcd sidecar's data, if there is one; it logs to etcd.log
+ * Each flag is a field of struct flags and a row of flag_table. We check the
+ * whole command line before we create any file, and exit with one line of
+ * explanation if anything is wrong.
  */
 
-#define DEFAULT_REPLICAS   3
-#define DEFAULT_PARTITIONS 256
-#define PORT_MAX           65535
-#define LISTEN_BACKLOG     1024
-#define WORKER_COUNT       32 /* Slow DNS lookups must not hold up syncs. */
-
-/* ---- Flags. Each one is a field of struct flags and a row of flag_table. */
+#define PORT_MAX 65535
 
 enum flag_kind {
     FLAG_TEXT,
@@ -9390,121 +9391,27 @@ static void flags_apply(struct flags *flags) {
              flags->host);
 }
 
-/* Implement -dump. Print one line per record, with its offset, version, kind,
- * key, content type and the size of its value. */
-static void log_dump(const char *path) {
-    static const char *const kind_names[] = {[RECORD_VALUE] = "PUT",
-                                             [RECORD_TOMBSTONE] = "DELETE",
-                                             [RECORD_MANIFEST] = "MANIFEST",
-                                             [RECORD_CHUNK] = "CHUNK",
-                                             [RECORD_DROP] = "DROP"};
-    struct log log = {.fd = open(path, O_RDONLY | O_CLOEXEC)};
-    struct log_header header;
-    struct record record;
-
-    if (log_read_header(log.fd, &header) != LOG_HEADER_VALID)
-        exit_with(EXIT_FAILURE, "%s is unreadable or is not an estoraje log",
-                  path);
-    node->cluster.id = header.cluster_id;
-    log.size = (uint64_t)lseek(log.fd, 0, SEEK_END);
-
-    struct scan scan = scan_begin(&log, LOG_HEADER_SIZE, &node->read_buffer);
-    while (scan_next(&scan, WHOLE_RECORD, &record)) {
-        struct buf key = {0};
-
-        buf_add_text(&key, "/");
-        percent_encode(&key, record.key);
-        printf("%" PRIu64 " %016" PRIx64 " %s %.*s \"%.*s\" %zu\n",
-               scan.offset - record.encoded.len, record.version,
-               kind_names[record.kind], (int)key.len, (const char *)key.data,
-               (int)record.content_type.len,
-               (const char *)record.content_type.data, record.value.len);
-        buf_free(&key);
-    }
-    if (scan.offset < scan.end)
-        exit_with(EXIT_FAILURE, "%s is corrupt at byte %" PRIu64, path,
-                  scan.offset);
-}
-
-/* ---- The etcd sidecar.
+/* ------------------------------------------------------------- Data directory
  *
- * Each founding node runs one etcd member as a child process. The sidecar must
- * not outlive the node, even after kill -9. We therefore start a shell, which
- * does two things. It starts a background job that waits on a pipe from this
- * process, and it replaces itself with etcd. When this process dies, the pipe
- * is closed, and the job kills etcd. */
+ * This chapter opens the data directory and finds out who this node is. It also
+ * has the two tools that work on the files of a stopped node, -dump and
+ * -salvage.
+ *
+ * The data directory contains these files:
+ *
+ *   NNN.log    the log of partition NNN; NNN.new while it is being compacted
+ *   NNN.bad    a corrupt log that -salvage has replaced
+ *   node       this node's identity
+ *   view       a copy of the latest view
+ *   reserve.N  disk space that is set aside for deletes
+ *   lock       locked while a process uses the directory
+ *   etcd/      the etcd sidecar's data, if there is one; it logs to etcd.log
+ */
 
-/* Append the shell command that runs the sidecar. */
-static void sidecar_format_command(struct buf *out) {
-    const struct flags *flags = &node->flags;
-    const struct endpoint *endpoint =
-        &node->etcd.servers[node->sidecar.server].endpoint;
-    bool is_ipv6 = strchr(endpoint->host, ':') != NULL;
-    bool is_hostname = !is_ipv6 && !isdigit((unsigned char)endpoint->host[0]);
+#define DEFAULT_REPLICAS   3
+#define DEFAULT_PARTITIONS 256
 
-    /* etcd cannot bind to a hostname. */
-    bool binds_all = is_hostname || strcmp(flags->listen, flags->host) != 0;
-
-    buf_printf(out, is_ipv6 ? "host=[%s]; " : "host=%s; ", endpoint->host);
-    buf_printf(out, "bind=%s; client_port=%u; peer_port=%u; ",
-               binds_all ? "0.0.0.0" : "$host", endpoint->port,
-               endpoint->port + 1);
-    buf_add_text(out,
-                 "exec 3<&0; { read -r line; kill $$; } <&3 2>/dev/null & ");
-
-    /* Proxy settings or ETCD_ variables in our environment would affect
-     * etcd. */
-    buf_add_text(out, "exec env -i PATH=\"$PATH\" ${ETCD_UNSUPPORTED_ARCH:+"
-                      "ETCD_UNSUPPORTED_ARCH=$ETCD_UNSUPPORTED_ARCH} ");
-    buf_printf(out,
-               "etcd --name %s --data-dir etcd "
-               "--initial-cluster '%s' --initial-cluster-token estoraje "
-               "--initial-advertise-peer-urls http://$host:$peer_port "
-               "--listen-peer-urls http://$bind:$peer_port "
-               "--advertise-client-urls http://$host:$client_port "
-               "--listen-client-urls http://$bind:$client_port ",
-               flags->name, flags->initial_cluster);
-
-    /* Fast elections shorten failover, and dropping old views saves memory. */
-    buf_add_text(out, "--heartbeat-interval 50 --election-timeout 500 "
-                      "--snapshot-count 1000 --auto-compaction-mode revision "
-                      "--auto-compaction-retention 100 "
-                      "--logger zap --log-level error "
-                      "</dev/null >etcd.log 2>&1 3<&-");
-}
-
-/* Start the sidecar if this node should have one and it is not running. */
-static void sidecar_ensure_running(struct sidecar *sidecar) {
-    struct buf command = {0};
-    int lifeline[2];
-
-    if (node->flags.initial_cluster == NULL || node->flags.add)
-        return;
-    if (sidecar->pid > 0 && waitpid(sidecar->pid, NULL, WNOHANG) == 0)
-        return;
-    if (pipe(lifeline) != 0)
-        return;
-    if (sidecar->lifeline_fd > 0)
-        close(sidecar->lifeline_fd); /* This ends the previous shell's job. */
-    sidecar->lifeline_fd = lifeline[1];
-    fcntl(sidecar->lifeline_fd, F_SETFD, FD_CLOEXEC);
-
-    server_log("info", "starting the etcd sidecar, which logs to %s/etcd.log",
-               node->flags.data_path);
-    sidecar_format_command(&command);
-    *buf_extend(&command, 1) = '\0';
-    sidecar->pid = fork();
-    if (sidecar->pid == 0) {
-        setpgid(0, 0); /* Ctrl-C must not stop etcd while we still need it. */
-        dup2(lifeline[0], STDIN_FILENO);
-        execl("/bin/sh", "sh", "-c", (char *)command.data, (char *)NULL);
-        _exit(127);
-    }
-    close(lifeline[0]);
-    buf_free(&command);
-}
-
-/* ---- The data directory. */
+/* ---- Opening the directory. */
 
 /* Parse the text that identity_save() wrote, including its state word. Return
  * false if the text is corrupt. */
@@ -9611,6 +9518,44 @@ static void directory_open(const char *path) {
                                                : IDENTITY_STANDALONE);
     }
     disk_check_space();
+}
+
+/* ---- Printing a log. */
+
+/* Implement -dump. Print one line per record, with its offset, version, kind,
+ * key, content type and the size of its value. */
+static void log_dump(const char *path) {
+    static const char *const kind_names[] = {[RECORD_VALUE] = "PUT",
+                                             [RECORD_TOMBSTONE] = "DELETE",
+                                             [RECORD_MANIFEST] = "MANIFEST",
+                                             [RECORD_CHUNK] = "CHUNK",
+                                             [RECORD_DROP] = "DROP"};
+    struct log log = {.fd = open(path, O_RDONLY | O_CLOEXEC)};
+    struct log_header header;
+    struct record record;
+
+    if (log_read_header(log.fd, &header) != LOG_HEADER_VALID)
+        exit_with(EXIT_FAILURE, "%s is unreadable or is not an estoraje log",
+                  path);
+    node->cluster.id = header.cluster_id;
+    log.size = (uint64_t)lseek(log.fd, 0, SEEK_END);
+
+    struct scan scan = scan_begin(&log, LOG_HEADER_SIZE, &node->read_buffer);
+    while (scan_next(&scan, WHOLE_RECORD, &record)) {
+        struct buf key = {0};
+
+        buf_add_text(&key, "/");
+        percent_encode(&key, record.key);
+        printf("%" PRIu64 " %016" PRIx64 " %s %.*s \"%.*s\" %zu\n",
+               scan.offset - record.encoded.len, record.version,
+               kind_names[record.kind], (int)key.len, (const char *)key.data,
+               (int)record.content_type.len,
+               (const char *)record.content_type.data, record.value.len);
+        buf_free(&key);
+    }
+    if (scan.offset < scan.end)
+        exit_with(EXIT_FAILURE, "%s is corrupt at byte %" PRIu64, path,
+                  scan.offset);
 }
 
 /* ---- Salvaging a data directory.
@@ -9806,6 +9751,95 @@ static void directory_salvage(const char *path) {
              "there are none, they are lost");
 }
 
+/* -------------------------------------------------------------------- Startup
+ *
+ * node_start() parses the command line, opens the data directory and the client
+ * port, and starts the worker threads and the etcd sidecar. The event loop does
+ * the rest: it recovers the logs, opens the peer port, joins the view, catches
+ * up, and finally prints "ready".
+ */
+
+#define LISTEN_BACKLOG 1024
+#define WORKER_COUNT   32 /* Slow DNS lookups must not hold up syncs. */
+
+/* ---- The etcd sidecar.
+ *
+ * Each founding node runs one etcd member as a child process. The sidecar must
+ * not outlive the node, even after kill -9. We therefore start a shell, which
+ * does two things. It starts a background job that waits on a pipe from this
+ * process, and it replaces itself with etcd. When this process dies, the pipe
+ * is closed, and the job kills etcd. */
+
+/* Append the shell command that runs the sidecar. */
+static void sidecar_format_command(struct buf *out) {
+    const struct flags *flags = &node->flags;
+    const struct endpoint *endpoint =
+        &node->etcd.servers[node->sidecar.server].endpoint;
+    bool is_ipv6 = strchr(endpoint->host, ':') != NULL;
+    bool is_hostname = !is_ipv6 && !isdigit((unsigned char)endpoint->host[0]);
+
+    /* etcd cannot bind to a hostname. */
+    bool binds_all = is_hostname || strcmp(flags->listen, flags->host) != 0;
+
+    buf_printf(out, is_ipv6 ? "host=[%s]; " : "host=%s; ", endpoint->host);
+    buf_printf(out, "bind=%s; client_port=%u; peer_port=%u; ",
+               binds_all ? "0.0.0.0" : "$host", endpoint->port,
+               endpoint->port + 1);
+    buf_add_text(out,
+                 "exec 3<&0; { read -r line; kill $$; } <&3 2>/dev/null & ");
+
+    /* Proxy settings or ETCD_ variables in our environment would affect
+     * etcd. */
+    buf_add_text(out, "exec env -i PATH=\"$PATH\" ${ETCD_UNSUPPORTED_ARCH:+"
+                      "ETCD_UNSUPPORTED_ARCH=$ETCD_UNSUPPORTED_ARCH} ");
+    buf_printf(out,
+               "etcd --name %s --data-dir etcd "
+               "--initial-cluster '%s' --initial-cluster-token estoraje "
+               "--initial-advertise-peer-urls http://$host:$peer_port "
+               "--listen-peer-urls http://$bind:$peer_port "
+               "--advertise-client-urls http://$host:$client_port "
+               "--listen-client-urls http://$bind:$client_port ",
+               flags->name, flags->initial_cluster);
+
+    /* Fast elections shorten failover, and dropping old views saves memory. */
+    buf_add_text(out, "--heartbeat-interval 50 --election-timeout 500 "
+                      "--snapshot-count 1000 --auto-compaction-mode revision "
+                      "--auto-compaction-retention 100 "
+                      "--logger zap --log-level error "
+                      "</dev/null >etcd.log 2>&1 3<&-");
+}
+
+/* Start the sidecar if this node should have one and it is not running. */
+static void sidecar_ensure_running(struct sidecar *sidecar) {
+    struct buf command = {0};
+    int lifeline[2];
+
+    if (node->flags.initial_cluster == NULL || node->flags.add)
+        return;
+    if (sidecar->pid > 0 && waitpid(sidecar->pid, NULL, WNOHANG) == 0)
+        return;
+    if (pipe(lifeline) != 0)
+        return;
+    if (sidecar->lifeline_fd > 0)
+        close(sidecar->lifeline_fd); /* This ends the previous shell's job. */
+    sidecar->lifeline_fd = lifeline[1];
+    fcntl(sidecar->lifeline_fd, F_SETFD, FD_CLOEXEC);
+
+    server_log("info", "starting the etcd sidecar, which logs to %s/etcd.log",
+               node->flags.data_path);
+    sidecar_format_command(&command);
+    *buf_extend(&command, 1) = '\0';
+    sidecar->pid = fork();
+    if (sidecar->pid == 0) {
+        setpgid(0, 0); /* Ctrl-C must not stop etcd while we still need it. */
+        dup2(lifeline[0], STDIN_FILENO);
+        execl("/bin/sh", "sh", "-c", (char *)command.data, (char *)NULL);
+        _exit(127);
+    }
+    close(lifeline[0]);
+    buf_free(&command);
+}
+
 /* ---- Sockets, signals and threads. */
 
 /* Listen on a host and port. If *port is 0, set it to the port that the system
@@ -9823,9 +9857,8 @@ static int listener_open(enum conn_kind kind, const char *host,
     int fd = socket(address->sa_family, SOCK_STREAM, 0);
     if (fd < 0)
         return errno;
-    if (setsockopt(fd, SOL_SOCKET, SO_REUSEADDR, &enabled, sizeof enabled) !=
-            0 ||
-        bind(fd, address, endpoint.address_len) != 0 ||
+    setsockopt(fd, SOL_SOCKET, SO_REUSEADDR, &enabled, sizeof enabled);
+    if (bind(fd, address, endpoint.address_len) != 0 ||
         listen(fd, LISTEN_BACKLOG) != 0 ||
         getsockname(fd, address, &endpoint.address_len) != 0) {
         int error = errno;
@@ -10346,7 +10379,7 @@ static void client_check_timeouts(struct conn *conn) {
                           buf_pending(&conn->in) > 0 && was_flushed &&
                           !conn->is_scheduled;
     if (awaits_headers &&
-        node->now > client->header_wait_since + HEADER_TIMEOUT_MS)
+        node->now > conn->exchange_started_at + HEADER_TIMEOUT_MS)
         conn_close(conn);
 }
 
