@@ -15,6 +15,7 @@
 
 struct inode {
     size_t size, durable_size;
+    unsigned open_count; /* The file descriptors that refer to it. */
     uint8_t cached[DISK_FILE_SIZE], durable[DISK_FILE_SIZE];
 };
 
@@ -23,7 +24,7 @@ struct sim_disk {
     char names[DISK_MAX_NAMES][DISK_NAME_SIZE];
     int cached[DISK_MAX_NAMES], durable[DISK_MAX_NAMES];
 
-    int last_inode; /* Inode numbers start at 1 and are never reused. */
+    int last_inode; /* The highest number so far. Numbers start at 1. */
     struct inode inodes[DISK_MAX_INODES];
 };
 
@@ -76,11 +77,25 @@ static int *sim_disk_entry(struct sim_disk *disk, const char *name) {
     return &disk->cached[i];
 }
 
+/* Return true if a file is open, has a name, or could get its name back in a
+ * power failure. */
+static bool sim_disk_uses_inode(const struct sim_disk *disk, int number) {
+    for (int i = 0; i < DISK_MAX_NAMES; i++) {
+        if (disk->cached[i] == number || disk->durable[i] == number)
+            return true;
+    }
+    return disk->inodes[number].open_count > 0;
+}
+
 /* Create an empty file and return its inode number. */
 static int sim_disk_new_inode(struct sim_disk *disk) {
-    int number = ++disk->last_inode;
+    int number = 1;
 
+    while (number <= disk->last_inode && sim_disk_uses_inode(disk, number))
+        number++;
     sim_require(number < DISK_MAX_INODES, "a disk has too many files");
+    if (number > disk->last_inode)
+        disk->last_inode = number;
     disk->inodes[number].size = 0;
     disk->inodes[number].durable_size = 0;
     return number;

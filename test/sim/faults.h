@@ -225,7 +225,7 @@ static void fault_corrupt_log(const struct fault *fault) {
 
     if (!host_is_unreliable(host) || sim.may_lose_writes || sim.has_cloned_host)
         return;
-    if (host_has_corrupt_file(host) || !host_is_redundant(host, 2))
+    if (host->has_corrupt_log || !host_is_redundant(host, 2))
         return;
     unsigned partition_id = random_index(server_partition_count(host));
     struct log_file log = server_log_file(host, partition_id);
@@ -236,7 +236,7 @@ static void fault_corrupt_log(const struct fault *fault) {
     trace("fault: a bit flips in %s on %s", log.name, host->name);
     log.inode->cached[offset] ^= 1;
     log.inode->durable[offset] ^= 1;
-    snprintf(host->corrupt_file, sizeof host->corrupt_file, "%s", log.name);
+    host->has_corrupt_log = true;
     sim.has_corrupted_log = true;
 }
 
@@ -367,7 +367,7 @@ static void faults_start(void) {
 /* Return true if the cluster cannot recover from a fault on this host until the
  * operator restarts its node. */
 static bool host_needs_restart(const struct host *host) {
-    if (host_has_corrupt_file(host) && !host_is_unused(host))
+    if (host->has_corrupt_log && !host_is_unused(host))
         return true;
     if (!host_is_running(host) || !host->process.has_sync_fault)
         return false;

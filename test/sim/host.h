@@ -62,7 +62,8 @@ struct host {
     bool next_sync_fails;
     uint64_t disk_stalled_until, disk_full_until;
     size_t freed_bytes; /* The space that is available while it is full. */
-    char corrupt_file[DISK_NAME_SIZE]; /* An empty string if there is none. */
+    bool has_corrupt_log;
+    bool must_salvage; /* The operator runs -salvage before the next start. */
 
     char traced_state[200]; /* See host_trace_state(). */
 
@@ -101,10 +102,6 @@ static bool host_is_unused(const struct host *host) {
 
 static bool host_disk_is_full(const struct host *host) {
     return sim.now < host->disk_full_until;
-}
-
-static bool host_has_corrupt_file(const struct host *host) {
-    return host->corrupt_file[0] != '\0';
 }
 
 /* Leave the server's code and return to host_call(). */

@@ -2,19 +2,10 @@
  * lifecycle.h - Starting, stepping and restarting the nodes.
  *
  * This file also plays the parts of the service manager, which restarts a
- * process that has died, and of the operator, who deletes a corrupt log.
+ * process that has died, and of the operator, who repairs a corrupt log.
  */
 
 #define INITIAL_NODE_COUNT 3
-
-/* Delete a corrupt log, so that the node fetches it from the other replicas. */
-static void host_delete_corrupt_file(struct host *host) {
-    trace("the operator deletes %s on %s", host->corrupt_file, host->name);
-    *sim_disk_entry(&host->disk, host->corrupt_file) =
-        sim_disk_new_inode(&host->disk);
-    sim_disk_sync_directory(&host->disk);
-    host->corrupt_file[0] = '\0';
-}
 
 /* React to a call of exit(), and fail the run unless a fault explains it.
  * Return true if the node should be restarted. */
@@ -22,9 +13,8 @@ static bool host_handle_exit(struct host *host) {
     trace("%s exits with code %d", host->name, host->exit_code);
     if (server_exited_as_non_member(host))
         return false;
-    if (sim.has_corrupted_log &&
-        server_exited_on_corruption(host, host->corrupt_file)) {
-        host_delete_corrupt_file(host);
+    if (sim.has_corrupted_log && server_exited_on_corruption(host)) {
+        host->must_salvage = true;
         return true;
     }
     bool is_clean_stop = host->exit_code == 0 && host->process.is_stopping;
@@ -81,8 +71,8 @@ static void host_end_process(struct host *host, enum step_result cause) {
         should_restart = host_handle_exit(host);
     if (cause == STEP_KILLED)
         trace("fault: %s is killed", host->name);
-    if (sim.phase != PHASE_FAULTS && host_has_corrupt_file(host))
-        host_delete_corrupt_file(host);
+    if (sim.phase != PHASE_FAULTS && host->has_corrupt_log)
+        host->must_salvage = true;
 
     host_release_resources(host, cause);
     if (cause == STEP_LOST_POWER)
@@ -131,6 +121,29 @@ static enum step_result host_call(struct host *host,
     return step_result;
 }
 
+/* Repair the logs with -salvage. If the disk is full or fails, the operator
+ * tries again later. */
+static void host_salvage(struct host *host) {
+    char name[DISK_NAME_SIZE];
+
+    /* -salvage refuses to overwrite the originals from an earlier repair. */
+    for (unsigned id = 0; id < RING_PARTITIONS_MAX; id++) {
+        snprintf(name, sizeof name, "%03u.bad", id);
+        *sim_disk_entry(&host->disk, name) = NO_INODE;
+    }
+    host_call(host, server_salvage);
+    host_release_resources(host, STEP_EXITED);
+    sim.actor->wake_at = sim_time() + random_between(MS, 100 * MS);
+
+    /* The disk may have been replaced with an empty one in the meantime. */
+    if (host->exit_code == 0 || server_exited_without_data(host)) {
+        host->must_salvage = false;
+        host->has_corrupt_log = false;
+    } else if (!server_exited_on_write_error(host)) {
+        run_fail("-salvage failed on %s: %s", host->name, host->last_log_line);
+    }
+}
+
 /* The step function of a host's actor. */
 static void host_step(unsigned index) {
     struct host *host = &hosts[index];
@@ -138,6 +151,10 @@ static void host_step(unsigned index) {
     sim.actor->wake_at = host->process.busy_until;
     if (sim.now < host->process.busy_until)
         return;
+    if (host->must_salvage) {
+        host_salvage(host);
+        return;
+    }
 
     enum step_result result = host_call(host, server_step);
     if (result == STEP_COMPLETED)

@@ -168,6 +168,8 @@ static void packet_pop(struct handle *handle) {
 
 /* Release a handle without telling its peer, as in a power failure. */
 static void handle_abandon(struct handle *handle) {
+    if (handle->inode != NULL)
+        handle->inode->open_count--;
     if (handle->peer != NULL)
         handle->peer->peer = NULL;
     while (handle->head != NULL) {

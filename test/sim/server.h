@@ -27,6 +27,7 @@
 #define ftruncate(...)                 sys_ftruncate(__VA_ARGS__)
 #define getaddrinfo(...)               sys_getaddrinfo(__VA_ARGS__)
 #define getsockname(fd, address, size) sys_getsockname(fd, address)
+#define link(...)                      sys_link(__VA_ARGS__)
 #define listen(fd, backlog)            sys_listen(fd)
 #define lseek(fd, offset, whence)      ((off_t)inode_from_fd(fd)->size)
 #define mkdir(...)                     sys_ignore(0, __VA_ARGS__)
@@ -35,7 +36,9 @@
 #define poll(...)                      sys_poll(__VA_ARGS__)
 #define posix_fallocate(...)           sys_posix_fallocate(__VA_ARGS__)
 #define pread(...)                     sys_pread(__VA_ARGS__)
+#define printf(...)                    sys_printf(__VA_ARGS__)
 #define pthread_create(...)            sys_ignore(0, __VA_ARGS__)
+#define puts(line)                     sys_printf("%s", line)
 #define pwrite(...)                    sys_pwrite(__VA_ARGS__)
 #define read(...)                      sys_recv(__VA_ARGS__)
 #define realloc(...)                   sys_realloc(__VA_ARGS__)
@@ -62,6 +65,7 @@
 #include "../../ring.c"
 #undef main
 #undef exit
+#undef printf
 
 /* ---- Running the server. */
 
@@ -84,6 +88,15 @@ static void server_step(struct host *host) {
     if (process->is_stopping && shutdown_step(&node->loop))
         shutdown_finish(&node->loop);
     loop_iterate(&node->loop);
+}
+
+/* Run `estoraje -salvage`, which ends by calling exit(). */
+static void server_salvage(struct host *host) {
+    char program[] = "estoraje", flag[] = "-salvage";
+    char *argv[] = {program, flag, NULL};
+
+    trace("the operator runs -salvage on %s", host->name);
+    node_start(argv);
 }
 
 /* ---- Inspecting a running server. */
@@ -171,10 +184,10 @@ static bool server_exited_on_write_error(const struct host *host) {
     return strstr(host->last_log_line, "cannot write") != NULL;
 }
 
-/* If the node refused to start because of a corrupt log, store the name of that
- * file and return true. */
-static bool server_exited_on_corruption(const struct host *host,
-                                        char name[DISK_NAME_SIZE]) {
-    return sscanf(host->last_log_line, "estoraje: data/%15s is corrupt",
-                  name) == 1;
+static bool server_exited_on_corruption(const struct host *host) {
+    return strstr(host->last_log_line, "is corrupt at byte") != NULL;
+}
+
+static bool server_exited_without_data(const struct host *host) {
+    return strstr(host->last_log_line, "holds no data to salvage") != NULL;
 }

@@ -279,6 +279,19 @@ static ssize_t sys_write(int fd, const void *bytes, size_t size) {
     return (ssize_t)size;
 }
 
+/* Only -salvage prints to stdout, one line at a time. */
+__attribute__((format(printf, 1, 2))) static void sys_printf(const char *format,
+                                                             ...) {
+    char line[200];
+    va_list args;
+
+    va_start(args, format);
+    vsnprintf(line, sizeof line, format, args);
+    va_end(args);
+    trace("%s prints: %.*s", current_host->name, (int)strcspn(line, "\n"),
+          line);
+}
+
 static int sys_close(int fd) {
     handle_close(handle_from_fd(fd));
     return 0;
@@ -291,6 +304,8 @@ static int inode_open(struct inode *file) {
     struct handle *handle = handle_new(HANDLE_FILE);
 
     handle->inode = file;
+    if (file != NULL)
+        file->open_count++;
     return handle_to_fd(handle);
 }
 
@@ -331,6 +346,8 @@ static int sys_fcntl(int fd, int command, ...) {
 }
 
 static int sys_access(const char *path) {
+    if (strcmp(path, "data") == 0) /* The data directory itself. */
+        return 0;
     if (*sim_disk_entry(&current_host->disk, path) == NO_INODE)
         return sys_error(ENOENT);
     return 0;
@@ -406,11 +423,21 @@ static int sys_rename(const char *from, const char *to) {
 
     interruption_point();
     directory_maybe_write_back(disk);
-    if (strstr(from, ".new") != NULL)
+    if (strstr(from, ".new") != NULL && host_is_running(current_host))
         check_compacted_log(current_host);
     int *source = sim_disk_entry(disk, from);
     *sim_disk_entry(disk, to) = *source;
     *source = NO_INODE;
+    return 0;
+}
+
+static int sys_link(const char *from, const char *to) {
+    struct sim_disk *disk = &current_host->disk;
+    int *entry = sim_disk_entry(disk, to);
+
+    if (*entry != NO_INODE)
+        return sys_error(EEXIST);
+    *entry = *sim_disk_entry(disk, from);
     return 0;
 }
 
