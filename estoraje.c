@@ -123,12 +123,14 @@
 #define READ_SIZE         (64 * KIB) /* One read from a socket or a log. */
 #define OUTPUT_MAX        (256 * KIB) /* The threshold for backpressure. */
 
-/* The simulation defines smaller values for these four. */
+/* The simulation defines smaller values for these. */
 #ifndef CHUNK_SIZE
 #define CHUNK_SIZE        (256 * KIB) /* Larger values are split into chunks. */
 #define COMPACT_MIN_BYTES MIB         /* Garbage that is worth compacting. */
 #define UPLOAD_GRACE_MS   60000       /* How long unused chunks are kept. */
 #define PENALTY_STEP_MS   10000       /* The penalty for a first stall. */
+#define BOOT_GRACE_MS     10000       /* How long we let other replicas boot. */
+#define BACKLOG_WINDOW    (64 * KIB)  /* Bytes queued on a link in catch-up. */
 #endif
 
 #define ARRAY_LENGTH(array) (sizeof(array) / sizeof((array)[0]))
@@ -4405,7 +4407,6 @@ static bool handle_hello(struct conn *link, const struct message *message) {
 #define LEARNER_SYNC_MS     20
 #define FOLLOWER_STALL_MS   2000 /* A follower that stalls longer fails. */
 #define HANDSHAKE_BUDGET_MS 200  /* Time for handshakes in one iteration. */
-#define BACKLOG_WINDOW      (64 * KIB) /* Bytes queued on a link in catch-up. */
 #define LINK_QUEUE_MAX      (4 * MIB)  /* Bytes queued on a link at any time. */
 
 /* A link is congested if this much is queued and it has moved recently. */
@@ -5787,9 +5788,6 @@ static void view_announce_changes(const struct view *old) {
 
 /* Promotions wait this long after a view, so that one view can include many. */
 #define PROMOTE_BATCH_MS 200
-
-/* After joining the view, we give the other replicas this long to boot. */
-#define BOOT_GRACE_MS 10000
 
 /* An epoch must have been in its state for this long before we move an
  * unreachable replica to the back, or before we restore the ring's order. */

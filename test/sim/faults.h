@@ -12,6 +12,7 @@ enum fault_kind {
     FAULT_PAUSE,
     FAULT_BLOCK_ROUTES,
     FAULT_BREAK_CONNECTIONS,
+    FAULT_SLOW_LEARNER,
     FAULT_ETCD_OUTAGE,
     FAULT_FULL_DISK,
     FAULT_STALLED_DISK,
@@ -280,6 +281,28 @@ static void fault_add_node(const struct fault *fault) {
     host_actor(host)->wake_at = sim.now;
 }
 
+/* Slow down the link to a host whose node is about to start, and will then have
+ * to catch up. In half of the cases the disks are nearly full, so that the
+ * leaders compact their logs without waiting for it. */
+static void fault_slow_learner(const struct fault *fault) {
+    struct host *host = fault->host;
+    struct slow_link *link = &slow_links[host->index];
+
+    if (host_is_running(host))
+        return;
+    fault_add_node(fault);
+    link->until = fault->until + 2 * SECOND;
+    link->time_per_byte = random_between(20, 400);
+    trace("fault: %s receives only %" PRIu64 " bytes per second for %.3f s",
+          host->name, SECOND / link->time_per_byte,
+          to_seconds(link->until - sim.now));
+    if (one_in(2))
+        return;
+    trace("fault: all disks are nearly full for that time");
+    for (unsigned i = 0; i < HOST_COUNT; i++)
+        hosts[i].disk_nearly_full_until = link->until;
+}
+
 /* Start a node from a copy of the other host's disk, while the original is
  * still running. One of the two must exit. */
 static void fault_clone_host(const struct fault *fault) {
@@ -306,6 +329,7 @@ static void (*const fault_functions[FAULT_KIND_COUNT])(const struct fault *) = {
     [FAULT_PAUSE] = fault_pause,
     [FAULT_BLOCK_ROUTES] = fault_block_routes,
     [FAULT_BREAK_CONNECTIONS] = fault_break_connections,
+    [FAULT_SLOW_LEARNER] = fault_slow_learner,
     [FAULT_ETCD_OUTAGE] = fault_etcd_outage,
     [FAULT_FULL_DISK] = fault_full_disk,
     [FAULT_STALLED_DISK] = fault_stalled_disk,
@@ -348,6 +372,8 @@ static void faults_step(unsigned unused) {
 static void faults_on_view_change(unsigned proposer) {
     struct actor *injector = &sim.actors[FAULT_ACTOR];
 
+    if (sim.script != SCRIPT_NONE)
+        return;
     if (injector->wake_at != NEVER && one_in(2))
         injector->wake_at = sim_time() + random_between(0, 20 * MS);
     if (one_in(50))
@@ -386,7 +412,7 @@ static void faults_stop(void) {
     trace("all faults end");
     sim.phase = PHASE_HEALING;
     sim.actors[FAULT_ACTOR].wake_at = NEVER;
-    memset(blocked_until, 0, sizeof blocked_until);
+    network_heal();
 
     for (unsigned i = 0; i < HOST_COUNT; i++) {
         struct host *host = &hosts[i];
@@ -394,6 +420,7 @@ static void faults_stop(void) {
         if (host_needs_restart(host))
             host_end_process(host, STEP_KILLED);
         host->disk_full_until = 0;
+        host->disk_nearly_full_until = 0;
         host->disk_stalled_until = 0;
         host->next_sync_fails = false;
         host->process.has_sync_fault = false;

@@ -60,10 +60,14 @@ struct host {
 
     /* Disk faults. */
     bool next_sync_fails;
-    uint64_t disk_stalled_until, disk_full_until;
+    uint64_t disk_stalled_until, disk_full_until, disk_nearly_full_until;
     size_t freed_bytes; /* The space that is available while it is full. */
     bool has_corrupt_log;
     bool must_salvage; /* The operator runs -salvage before the next start. */
+
+    /* What any process on this host has done; see host_record_syncs(). */
+    uint64_t max_synced_versions[RING_PARTITIONS_MAX];
+    bool has_had_overdue_sync;
 
     char traced_state[200]; /* See host_trace_state(). */
 
@@ -85,6 +89,11 @@ static enum step_result step_result;
 /* Return the name of a host's machine or of the clients' machine. */
 static const char *machine_name(unsigned machine) {
     return machine < HOST_COUNT ? hosts[machine].name : "a client";
+}
+
+/* Host n is named "hn". */
+static const struct host *host_by_name(const char *name) {
+    return &hosts[name[1] - '0'];
 }
 
 static struct actor *host_actor(const struct host *host) {

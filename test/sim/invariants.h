@@ -25,6 +25,10 @@ struct partition_facts {
 
     /* The highest committed version, and the epoch that committed it. */
     uint64_t commit_version, commit_epoch;
+
+    /* A record that must be there when the partition next becomes active, or 0.
+     * See invariants_expect_synced_records(). */
+    uint64_t expected_version;
 };
 
 static struct partition_facts partition_facts[RING_PARTITIONS_MAX];
@@ -117,7 +121,57 @@ static void check_promoted_learner(const struct partition *partition) {
     }
 }
 
-static void check_partition(const struct partition *partition) {
+/* Rule 5. A learner that may be promoted has every committed record. */
+static void check_caught_up_learners(const struct partition *partition) {
+    const struct leader *leader = &partition->leader;
+
+    for (unsigned i = 0; i < leader->follower_count; i++) {
+        const struct progress *progress = &leader->followers[i];
+
+        if (progress->is_learner && progress->is_caught_up &&
+            progress->match_version < partition->log.commit_version)
+            run_fail("invariant violated: %s may promote %s in partition %u "
+                     "without all committed records",
+                     current_host->name, member_name(progress->slot),
+                     partition->id);
+    }
+}
+
+/* Called just before all nodes lose power. For each partition, remember the
+ * newest committed record that some replica has synced. */
+static void invariants_expect_synced_records(void) {
+    for (unsigned i = 0; i < HOST_COUNT; i++) {
+        const struct node *n = hosts[i].process.node;
+
+        for (unsigned id = 0; n != NULL && id < n->partition_count; id++) {
+            const struct log *log = &n->partitions[id].log;
+            struct partition_facts *facts = &partition_facts[id];
+            uint64_t version = min(log->synced_version, log->commit_version);
+
+            facts->expected_version = max(facts->expected_version, version);
+        }
+    }
+}
+
+/* The first active log after a power cut has the expected record, and thus all
+ * earlier ones. Its last version would not prove that, since the step that
+ * activated the partition may also have appended new records. */
+static void check_has_expected_record(struct partition_facts *facts,
+                                      struct partition *partition) {
+    uint64_t version = facts->expected_version;
+    struct log_position position;
+
+    facts->expected_version = 0;
+    if (version <= partition->log.compaction_horizon)
+        return;
+    if (!log_seek(&partition->log, version, &position) ||
+        position.version != version)
+        run_fail("invariant violated: partition %u has lost " VERSION_FORMAT
+                 ", which a replica had synced before the power cut",
+                 partition->id, VERSION_ARGS(version));
+}
+
+static void check_partition(struct partition *partition) {
     struct partition_facts *facts = &partition_facts[partition->id];
     bool *was_non_replica =
         &current_host->process.was_non_replica[partition->id];
@@ -133,7 +187,9 @@ static void check_partition(const struct partition *partition) {
     if (partition_is_active(partition)) {
         facts_update(facts, partition);
         check_has_committed_records(facts, partition);
+        check_has_expected_record(facts, partition);
         check_no_stale_reads(facts, partition);
+        check_caught_up_learners(partition);
     }
 }
 
@@ -144,6 +200,44 @@ static void check_invariants(struct host *host) {
         return;
     for (unsigned i = 0; i < node->partition_count; i++)
         check_partition(&node->partitions[i]);
+}
+
+/* ---- Compaction. */
+
+/* Remember how far a node has synced. This is called after every step, even one
+ * in which the process dies, since it may have told other nodes by then. */
+static void host_record_syncs(struct host *host) {
+    const struct node *n = host->process.node;
+
+    if (n == NULL)
+        return;
+    for (unsigned id = 0; id < n->partition_count; id++)
+        host->max_synced_versions[id] =
+            max(host->max_synced_versions[id],
+                n->partitions[id].log.synced_version);
+    if (n->peers[n->my_slot].report.is_sync_overdue)
+        host->has_had_overdue_sync = true;
+}
+
+/* Every other replica has synced the horizon, unless its sync was overdue. We
+ * ask whether that has ever been so, because the compacting node cannot know
+ * what has happened to a replica's disk since its last message. */
+static void check_horizon_is_durable(const struct partition *partition,
+                                     uint64_t horizon) {
+    const struct replica_set *replicas = partition->replicas;
+
+    for (unsigned rank = 0; rank < replicas->count; rank++) {
+        const struct host *replica =
+            host_by_name(member_name(replicas->slots[rank]));
+
+        if (replica == current_host || replica->has_had_overdue_sync)
+            continue;
+        if (replica->max_synced_versions[partition->id] < horizon)
+            run_fail("invariant violated: %s compacts partition %u up "
+                     "to " VERSION_FORMAT ", which %s has not synced",
+                     current_host->name, partition->id, VERSION_ARGS(horizon),
+                     replica->name);
+    }
 }
 
 /* Called just before a compacted copy replaces a log. The copy takes over the
@@ -162,6 +256,63 @@ static void check_compacted_log(const struct host *host) {
     if (copy->index.count != log->index.count)
         run_fail("invariant violated: compaction on %s changed the index",
                  host->name);
+    check_horizon_is_durable(node->compaction.partition,
+                             copy->compaction_horizon);
+}
+
+/* ---- Messages. */
+
+/* TRUNCATE is sent only in answer to a FETCH. At any other time, it could make
+ * a follower discard records that it has acknowledged. */
+static void check_sent_message(struct handle *handle) {
+    const uint8_t *header = handle->sent.header;
+    enum message_type type = header[4];
+    unsigned partition_id = get16(header + 6);
+    uint64_t epoch = get64(header + 8);
+
+    if (type == MESSAGE_FETCH) {
+        struct open_fetches *fetches = &handle->sent.fetches[partition_id];
+
+        if (fetches->epoch != epoch)
+            *fetches = (struct open_fetches){.epoch = epoch};
+        fetches->count++;
+    }
+    if (type != MESSAGE_TRUNCATE || handle->peer == NULL)
+        return;
+    struct open_fetches *fetches = &handle->peer->sent.fetches[partition_id];
+    if (epoch < fetches->epoch)
+        return; /* The follower has moved on, and will ignore the message. */
+    if (epoch == fetches->epoch && fetches->count > 0)
+        fetches->count--;
+    else
+        run_fail("invariant violated: %s sends TRUNCATE for partition %u to "
+                 "%s, which has not sent FETCH",
+                 current_host->name, partition_id,
+                 machine_name(handle->remote_machine));
+}
+
+/* Split the bytes that one node sends to another into messages, and check each
+ * message. See "Messages between nodes" in estoraje.c for the format. */
+static void check_sent_bytes(struct handle *handle, const uint8_t *bytes,
+                             size_t size) {
+    struct sent_messages *sent = &handle->sent;
+
+    while (invariants_are_enabled && size > 0) {
+        bool is_in_header = sent->offset < sizeof sent->header;
+        size_t end = is_in_header ? sizeof sent->header
+                                  : MESSAGE_HEADER_SIZE + get32(sent->header);
+        size_t count = min(size, end - sent->offset);
+
+        if (is_in_header)
+            memcpy(sent->header + sent->offset, bytes, count);
+        sent->offset += count;
+        bytes += count;
+        size -= count;
+        if (!is_in_header && sent->offset == end) {
+            check_sent_message(handle);
+            sent->offset = 0;
+        }
+    }
 }
 
 /* ---- Convergence. Each function returns the reason why its part of the

@@ -61,10 +61,9 @@ static void host_replace_disk(struct host *host, const struct sim_disk *disk) {
         host->may_be_removed = true;
 }
 
-/* End the process on a host and schedule its restart. */
-static void host_end_process(struct host *host, enum step_result cause) {
-    uint64_t max_downtime = one_in(3) ? 30 * MS : 2 * SECOND;
-    uint64_t downtime = random_between(MS, max_downtime);
+/* End the process on a host, and restart it after `downtime`. */
+static void host_end_process_for(struct host *host, enum step_result cause,
+                                 uint64_t downtime) {
     bool should_restart = true;
 
     if (cause == STEP_EXITED)
@@ -81,6 +80,13 @@ static void host_end_process(struct host *host, enum step_result cause) {
         host_replace_disk(host, host->process.replacement_disk);
     host->process = (struct sim_process){0};
     host_actor(host)->wake_at = should_restart ? sim.now + downtime : NEVER;
+}
+
+/* End the process on a host, and restart it after a random time. */
+static void host_end_process(struct host *host, enum step_result cause) {
+    uint64_t max_downtime = one_in(3) ? 30 * MS : 2 * SECOND;
+
+    host_end_process_for(host, cause, random_between(MS, max_downtime));
 }
 
 /* Trace the node's state in the partition of the traced key, if it changed. */
@@ -160,6 +166,7 @@ static void host_step(unsigned index) {
     if (result == STEP_COMPLETED)
         sim.actor->wake_at = sim_time() + random_between(5, 50);
     host_trace_state(host);
+    host_record_syncs(host);
     if (result != STEP_COMPLETED && result != STEP_BLOCKED) {
         host_end_process(host, result);
         return;

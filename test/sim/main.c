@@ -5,9 +5,11 @@
  * network, the disks, the clocks and etcd are simulated, and a run depends on
  * nothing but its seed, so every failure can be replayed. A run has five parts:
  *
- *   1. Three nodes start and form a cluster.
+ *   1. Three nodes start and form a cluster. In some runs, all of them then
+ *      lose power, or one of them pauses repeatedly.
  *   2. Clients send requests while faults are injected: nodes crash, pause,
- *      join and leave, connections break, and disks fill up or lose data.
+ *      join and leave, connections break or slow down, and disks fill up or
+ *      lose data.
  *   3. The faults end. The cluster must converge, and every request must end.
  *   4. Every key is read from every node, and the nodes must agree.
  *   5. The history of all requests must be linearizable.
@@ -70,41 +72,16 @@
 #include "invariants.h" /* Safety checks and convergence. */
 #include "lifecycle.h"  /* Starting, stepping and restarting nodes. */
 #include "faults.h"     /* Fault injection. */
+#include "scripts.h"    /* Faults that need an otherwise healthy cluster. */
 /* clang-format on */
 
-#define CONVERGENCE_TIMEOUT  (30 * SECOND)
-#define CONVERGENCE_INTERVAL (20 * MS) /* How often convergence is tested. */
-
 /* ---- One run. */
-
-static void run_for(uint64_t duration) {
-    uint64_t until = sim.now + duration;
-
-    while (sim.now < until && !run_has_failed())
-        scheduler_step(scheduler_next_actor());
-}
-
-static void run_until_converged(void) {
-    uint64_t deadline = sim.now + CONVERGENCE_TIMEOUT;
-
-    while (sim.now < deadline && !run_has_failed()) {
-        struct actor *next = scheduler_next_actor();
-        bool is_test_due = next->wake_at / CONVERGENCE_INTERVAL >
-                           sim.now / CONVERGENCE_INTERVAL;
-
-        if (is_test_due && cluster_has_converged())
-            return;
-        scheduler_step(next);
-    }
-    if (!run_has_failed() && !cluster_has_converged())
-        run_fail("the cluster did not converge: %s", cluster_divergence());
-}
 
 /* Reset the world and draw the parameters of a run. */
 static void run_init(uint64_t seed) {
     memset(&sim, 0, sizeof sim);
     memset(&sim_etcd, 0, sizeof sim_etcd);
-    memset(blocked_until, 0, sizeof blocked_until);
+    network_heal();
     sim.seed = seed;
     sim.random_state = seed * 1000003;
     sim.now = START_TIME;
@@ -121,6 +98,7 @@ static void run_init(uint64_t seed) {
     workload_init();
     invariants_init();
     faults_init();
+    script_init();
 }
 
 /* Start the cluster. In half of the runs, a founder crashes meanwhile. */
@@ -165,6 +143,7 @@ static void run_free(void) {
 static bool run_seed(uint64_t seed) {
     run_init(seed);
     run_bootstrap();
+    script_run();
     faults_start();
     run_for(random_between(SECOND, 5 * SECOND));
     if (!run_has_failed())

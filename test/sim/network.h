@@ -15,6 +15,8 @@
 #define FIRST_FD    3
 #define MIN_LATENCY 20 /* In microseconds. */
 
+#define SLOW_LINK_BURST_BYTES 500 /* What one send() accepts on a slow link. */
+
 enum packet_kind {
     PACKET_DATA,
     PACKET_ETCD_REQUEST,
@@ -32,6 +34,19 @@ struct packet {
     char bytes[]; /* Followed by a zero byte. */
 };
 
+/* What one node has sent to another on a connection; see check_sent_bytes(). */
+struct sent_messages {
+    uint8_t header[16]; /* The beginning of the current message. */
+    size_t offset;      /* How many bytes of that message have been sent. */
+
+    /* For each partition, the FETCH messages of the latest epoch that have not
+     * been answered with TRUNCATE. */
+    struct open_fetches {
+        uint64_t epoch;
+        unsigned count;
+    } fetches[RING_PARTITIONS_MAX];
+};
+
 enum handle_kind { HANDLE_FREE, HANDLE_FILE, HANDLE_LISTENER, HANDLE_SOCKET };
 
 /* What a file descriptor refers to. All machines share one table. */
@@ -46,15 +61,22 @@ struct handle {
     struct packet *head, *tail; /* Incoming packets, arrived or not. */
     struct actor *reader;       /* The actor that packets wake up, or NULL. */
     bool is_connecting;
-    bool is_black_hole; /* Data never arrives, and neither end is told. */
-    int pending_error;  /* The errno for the next send() or recv(). */
-    bool is_broken;     /* That error has been reported. */
+    bool is_black_hole;   /* Data never arrives, and neither end is told. */
+    int pending_error;    /* The errno for the next send() or recv(). */
+    bool is_broken;       /* That error has been reported. */
+    uint64_t writable_at; /* Until then, a slow link accepts no more data. */
+    struct sent_messages sent;
 };
 
 static struct handle handles[MAX_HANDLES];
 
 /* The route from one machine to another is blocked until this time. */
 static uint64_t blocked_until[MACHINE_COUNT][MACHINE_COUNT];
+
+/* The other hosts can send to a host only slowly until the given time. */
+static struct slow_link {
+    uint64_t until, time_per_byte;
+} slow_links[HOST_COUNT];
 
 /* ---- File descriptors. */
 
@@ -96,6 +118,12 @@ static void network_block(unsigned a, unsigned b, uint64_t until) {
     blocked_until[b][a] = until;
 }
 
+/* Unblock all routes, and restore the speed of all links. */
+static void network_heal(void) {
+    memset(blocked_until, 0, sizeof blocked_until);
+    memset(slow_links, 0, sizeof slow_links);
+}
+
 static bool network_is_blocked(unsigned from, unsigned to) {
     return sim_time() < blocked_until[from][to];
 }
@@ -106,6 +134,21 @@ static void network_isolate(unsigned machine, uint64_t until) {
         if (other != machine)
             network_block(machine, other, until);
     }
+}
+
+/* Return how many of `size` bytes a socket accepts now. On a slow link, it then
+ * accepts nothing until those bytes have been transmitted. */
+static size_t handle_throttle(struct handle *handle, size_t size) {
+    if (!handle_is_between_hosts(handle) ||
+        handle->machine == handle->remote_machine)
+        return size;
+    const struct slow_link *link = &slow_links[handle->remote_machine];
+    if (sim_time() >= link->until)
+        return size;
+    if (size > SLOW_LINK_BURST_BYTES)
+        size = SLOW_LINK_BURST_BYTES;
+    handle->writable_at = sim_time() + size * link->time_per_byte;
+    return size;
 }
 
 /* ---- Packets. */
@@ -274,7 +317,7 @@ static bool handle_deliver(struct handle *handle) {
 }
 
 /* Return the poll() events of a handle. If its next packet is still on the way,
- * lower *wake_at to the packet's arrival time. */
+ * or if it is not writable yet, lower *wake_at to the time when that changes. */
 static short handle_poll(struct handle *handle, uint64_t *wake_at) {
     short events = 0;
 
@@ -290,8 +333,12 @@ static short handle_poll(struct handle *handle, uint64_t *wake_at) {
     }
     if (handle->pending_error != 0 || handle->is_broken)
         return POLLIN | POLLOUT | POLLERR | POLLHUP;
-    if (!handle->is_connecting)
+    if (handle->is_connecting)
+        return events;
+    if (handle->writable_at <= sim_time())
         events |= POLLOUT;
+    else if (handle->writable_at < *wake_at)
+        *wake_at = handle->writable_at;
     return events;
 }
 

@@ -46,10 +46,14 @@ enum phase {
     PHASE_FINAL_READS /* Every key is read from every node. */
 };
 
+/* A fault that is injected on its own, before all others; see scripts.h. */
+enum script { SCRIPT_NONE, SCRIPT_POWER_CUT, SCRIPT_REPEATED_PAUSES };
+
 /* The state of the current run. */
 static struct {
     uint64_t seed, random_state;
     enum phase phase;
+    enum script script; /* SCRIPT_NONE again once the script has ended. */
 
     uint64_t now;           /* When the current step began. */
     uint64_t step_duration; /* How long the step has taken so far. */

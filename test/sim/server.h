@@ -4,11 +4,14 @@
  * Only this file and invariants.h know the server's internals.
  */
 
-/* Smaller limits let a short run reach the code for large amounts of data. */
+/* Smaller limits let a short run reach the code for large amounts of data and
+ * for long periods of time. */
 #define COMPACT_MIN_BYTES 1000
 #define CHUNK_SIZE        1000
 #define UPLOAD_GRACE_MS   500
-#define PENALTY_STEP_MS   1000
+#define PENALTY_STEP_MS   2000
+#define BOOT_GRACE_MS     5000
+#define BACKLOG_WINDOW    1000
 
 #define abort()                        sys_exit(-1)
 #define accept(fd, address, size)      sys_accept(fd)
@@ -118,6 +121,13 @@ static unsigned server_partition_count(const struct host *host) {
 
 static bool server_has_latest_view(const struct host *host) {
     return host->process.node->etcd.view_revision == sim_etcd.revision;
+}
+
+/* Return true if, in the observer's view, a host is in some replica set. */
+static bool server_sees_replica_on(const struct host *observer,
+                                   const struct host *host) {
+    return view_has_replicas_on(observer->process.node->view,
+                                host->process.node->my_slot);
 }
 
 static bool server_is_proposing_view(const struct host *host) {

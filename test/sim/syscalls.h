@@ -196,6 +196,10 @@ static int handle_take_error(struct handle *handle) {
     return error;
 }
 
+/* This is defined in invariants.h. */
+static void check_sent_bytes(struct handle *handle, const uint8_t *bytes,
+                             size_t size);
+
 static ssize_t sys_send(int fd, const void *bytes, size_t size) {
     struct handle *handle = handle_from_fd(fd);
     bool is_etcd = handle->remote_machine == ETCD_MACHINE;
@@ -206,12 +210,15 @@ static ssize_t sys_send(int fd, const void *bytes, size_t size) {
         return sys_error(error);
     if (handle->is_broken)
         return sys_error(EPIPE);
-    if (handle->is_connecting)
+    if (handle->is_connecting || sim_time() < handle->writable_at)
         return sys_error(EAGAIN);
 
     bool is_pipe = handle->peer == handle && !is_etcd;
     if (size > 1 && handle->peer != handle && one_in(30)) /* A short write. */
         size = random_between(1, size - 1);
+    size = handle_throttle(handle, size);
+    if (!is_pipe && handle_is_between_hosts(handle))
+        check_sent_bytes(handle, bytes, size);
     if (!is_pipe) /* Pipes carry pointers, which differ between executions. */
         digest_add((uint64_t)fd, bytes, size);
 
@@ -479,11 +486,15 @@ static int sys_posix_fallocate(int fd, off_t offset, off_t length) {
 /* Half of the full disks have hit a quota, which statvfs() does not show. The
  * parity of the fault's random end time decides which half. */
 static int sys_statvfs(struct statvfs *result) {
-    enum { TOTAL_BLOCKS = 512, PLENTY_OF_BLOCKS = 1 << 19 };
+    enum { TOTAL_BLOCKS = 512, FEW_BLOCKS = 56, PLENTY_OF_BLOCKS = 1 << 19 };
     bool is_quota = current_host->disk_full_until % 2 == 1;
     bool appears_full = host_disk_is_full(current_host) && !is_quota;
-    fsblkcnt_t free_blocks = appears_full ? 0 : PLENTY_OF_BLOCKS;
+    fsblkcnt_t free_blocks = PLENTY_OF_BLOCKS;
 
+    if (appears_full)
+        free_blocks = 0;
+    else if (sim.now < current_host->disk_nearly_full_until)
+        free_blocks = FEW_BLOCKS;
     *result = (struct statvfs){.f_frsize = DISK_PAGE_SIZE,
                                .f_blocks = TOTAL_BLOCKS,
                                .f_bfree = free_blocks,

@@ -1,0 +1,123 @@
+/*
+ * scripts.h - Running the cluster for a while, and faults that follow a script.
+ *
+ * Some guarantees hold only if nothing else goes wrong at the same time. The
+ * faults that test them therefore strike a healthy cluster, before the random
+ * faults begin. A run has at most one such script.
+ */
+
+#define CONVERGENCE_TIMEOUT  (30 * SECOND)
+#define CONVERGENCE_INTERVAL (20 * MS) /* How often convergence is tested. */
+
+static void run_for(uint64_t duration) {
+    uint64_t until = sim.now + duration;
+
+    while (sim.now < until && !run_has_failed())
+        scheduler_step(scheduler_next_actor());
+}
+
+static void run_until_converged(void) {
+    uint64_t deadline = sim.now + CONVERGENCE_TIMEOUT;
+
+    while (sim.now < deadline && !run_has_failed()) {
+        struct actor *next = scheduler_next_actor();
+        bool is_test_due = next->wake_at / CONVERGENCE_INTERVAL >
+                           sim.now / CONVERGENCE_INTERVAL;
+
+        if (is_test_due && cluster_has_converged())
+            return;
+        scheduler_step(next);
+    }
+    if (!run_has_failed() && !cluster_has_converged())
+        run_fail("the cluster did not converge: %s", cluster_divergence());
+}
+
+/* ---- A power cut. All nodes lose power at once while running with -sync
+ * second, and take different times to boot. They may lose the latest writes,
+ * but not a committed record that any replica has synced. */
+
+/* After booting, a node needs some time to join and to contact the others. */
+#define MAX_BOOT_TIME (BOOT_GRACE_MS * MS - 2 * SECOND)
+
+static void script_power_cut(void) {
+    run_for(random_between(SECOND / 2, 2 * SECOND));
+    run_until_converged();
+    if (run_has_failed())
+        return;
+    invariants_expect_synced_records();
+    for (unsigned i = 0; i < INITIAL_NODE_COUNT; i++) {
+        uint64_t max_downtime = one_in(2) ? MAX_BOOT_TIME : 100 * MS;
+        uint64_t downtime = random_between(max_downtime / 2, max_downtime);
+
+        host_end_process_for(&hosts[i], STEP_LOST_POWER, downtime);
+    }
+    run_until_converged();
+}
+
+/* ---- Repeated pauses. One node pauses again and again, often too briefly to
+ * be considered unreachable. After a few pauses, the other nodes must evict it
+ * and keep it out. */
+
+#define TOLERATED_PAUSES  6
+#define CHECKED_PAUSES    2
+#define MIN_PAUSE         ((STALL_MS + 100) * MS)
+#define MAX_PAUSE         ((PEER_TIMEOUT_MS + 200) * MS)
+#define TIME_AFTER_PAUSE  (300 * MS)
+#define KEPT_OUT_INTERVAL (50 * MS) /* How often the views are checked. */
+
+static void check_is_kept_out(const struct host *host) {
+    for (unsigned i = 0; i < INITIAL_NODE_COUNT; i++) {
+        if (i != host->index && server_sees_replica_on(&hosts[i], host))
+            run_fail("%s is a replica in the view of %s, although it has "
+                     "paused more than %d times",
+                     host->name, hosts[i].name, TOLERATED_PAUSES);
+    }
+}
+
+static void script_repeated_pauses(void) {
+    struct host *host = &hosts[random_index(INITIAL_NODE_COUNT)];
+    uint64_t duration = random_between(MIN_PAUSE, MAX_PAUSE);
+
+    for (unsigned i = 0; i < TOLERATED_PAUSES + CHECKED_PAUSES; i++) {
+        uint64_t next_pause_at = sim.now + duration + TIME_AFTER_PAUSE;
+
+        trace("fault: %s is paused for %.3f s", host->name,
+              to_seconds(duration));
+        host->process.busy_until = sim.now + duration;
+        while (sim.now < next_pause_at && !run_has_failed()) {
+            if (i >= TOLERATED_PAUSES)
+                check_is_kept_out(host);
+            run_for(KEPT_OUT_INTERVAL);
+        }
+    }
+    /* Probation lasts long, so usually end it by restarting the node. */
+    if (!one_in(4))
+        host_interrupt_soon(host, INTERRUPT_KILL);
+}
+
+/* ---- Choosing and running a script. */
+
+/* Choose the script of a run, once its other parameters have been drawn. */
+static void script_init(void) {
+    if (sim.may_lose_writes && one_in(2))
+        sim.script = SCRIPT_POWER_CUT;
+    else if (one_in(40))
+        sim.script = SCRIPT_REPEATED_PAUSES;
+}
+
+/* Run the script, if there is one. The cluster must have converged. */
+static void script_run(void) {
+    if (run_has_failed())
+        return;
+    switch (sim.script) {
+    case SCRIPT_NONE:
+        break;
+    case SCRIPT_POWER_CUT:
+        script_power_cut();
+        break;
+    case SCRIPT_REPEATED_PAUSES:
+        script_repeated_pauses();
+        break;
+    }
+    sim.script = SCRIPT_NONE;
+}
