@@ -4407,7 +4407,7 @@ static bool handle_hello(struct conn *link, const struct message *message) {
 #define LEARNER_SYNC_MS     20
 #define FOLLOWER_STALL_MS   2000 /* A follower that stalls longer fails. */
 #define HANDSHAKE_BUDGET_MS 200  /* Time for handshakes in one iteration. */
-#define LINK_QUEUE_MAX      (4 * MIB)  /* Bytes queued on a link at any time. */
+#define LINK_QUEUE_MAX      (4 * MIB) /* Bytes queued on a link at any time. */
 
 /* A link is congested if this much is queued and it has moved recently. */
 #define CONGESTED_BYTES   (2 * CHUNK_SIZE)
