@@ -9621,6 +9621,16 @@ static void salvage_report_gap(const struct log *log, uint64_t start,
                log->name, end - start, start);
 }
 
+/* Return false if a readable record depends on an earlier one that is lost. A
+ * DROP depends on the record that replaced its value: without that record, the
+ * key refers to the chunks again. */
+static bool salvage_can_append(const struct log *copy,
+                               const struct record *record) {
+    if (record->kind == RECORD_DROP)
+        return orphans_find(&copy->orphans, chunk_upload_id(record)) != NULL;
+    return upload_can_continue(copy, record);
+}
+
 /* Copy every usable record of a standalone node's log. */
 static void salvage_copy_readable(const struct log *log, struct log *copy) {
     struct scan scan = scan_begin(log, LOG_HEADER_SIZE, &node->read_buffer);
@@ -9634,7 +9644,7 @@ static void salvage_copy_readable(const struct log *log, struct log *copy) {
             record.kind == RECORD_VALUE || record.kind == RECORD_MANIFEST;
 
         salvage_report_gap(log, gap_start, scan.offset);
-        if (is_readable && upload_can_continue(copy, &record))
+        if (is_readable && salvage_can_append(copy, &record))
             salvage_append(copy, &record);
         else if (is_value && record.version <= log->synced_version)
             salvage_delete_key(copy, &record);

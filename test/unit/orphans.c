@@ -199,6 +199,34 @@ static void test_late_duplicate_chunk_is_not_appended(void **state) {
     assert_int_equal(the_log->index.chunk_count, CHUNKS_PER_VALUE);
 }
 
+/* If the record that replaced a value is lost, the key has that value again, so
+ * its chunks must not be dropped. */
+static void test_salvage_keeps_the_chunks_of_a_revived_value(void **state) {
+    enum { UPLOAD = 1 };
+    static const uint8_t zeros[RECORD_HEADER_SIZE];
+    FILE *copy_file = tmpfile();
+    struct log copy;
+
+    (void)state;
+    write_value("key", UPLOAD, CHUNKS_PER_VALUE);
+    uint64_t lost_offset = the_log->size;
+    append_unchecked(
+        (struct record){.kind = RECORD_VALUE, .key = slice_of("key")});
+    advance_clock(UPLOAD_GRACE_MS);
+    assert_int_equal(the_log->index.chunk_count, 0);
+    assert_int_equal(log_write_at(the_log, zeros, sizeof zeros, lost_offset),
+                     0);
+
+    assert_non_null(copy_file);
+    log_init(&copy, 0, "new");
+    copy.fd = fileno(copy_file);
+    salvage_copy_readable(the_log, &copy);
+    assert_int_equal(copy.index.chunk_count, CHUNKS_PER_VALUE);
+    assert_null(copy.orphans.oldest);
+    log_reset_index(&copy);
+    fclose(copy_file);
+}
+
 /* ---- Logs that were written in disk format 2 */
 
 /* A duplicate was appended, and compaction then removed the original. */
@@ -244,6 +272,7 @@ int main(void) {
         partition_test(test_each_chunk_renews_the_grace_period),
         partition_test(test_dropped_upload_cannot_be_finished),
         partition_test(test_late_duplicate_chunk_is_not_appended),
+        partition_test(test_salvage_keeps_the_chunks_of_a_revived_value),
         partition_test(test_old_duplicate_chunk_does_not_orphan_a_value),
         partition_test(test_partly_deleted_old_upload_is_dropped),
     };
