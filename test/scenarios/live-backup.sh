@@ -13,7 +13,8 @@ wait_until_ready 1
 write_fixed_keys 1
 
 start_workload 1
-tar -C "$dir/n1" -cf "$dir/backup.tar" . 2>"$dir/tar-errors"
+tar -C "$dir/n1" -cf "$dir/backup.tar" --exclude='reserve.*' --exclude=etcd . \
+    2>"$dir/tar-errors"
 [ $? -le $TAR_FILES_CHANGED ] || fail "tar failed: $(cat "$dir/tar-errors")"
 stop_workload 0
 
