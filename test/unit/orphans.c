@@ -4,11 +4,6 @@
  * control the clock and the order of the records. They use one partition with a
  * single replica, whose log is a temporary file.
  */
-#define CHUNK_SIZE        ((size_t)16)
-#define COMPACT_MIN_BYTES MIB
-#define UPLOAD_GRACE_MS   60000
-#define PENALTY_STEP_MS   10000
-
 #define main estoraje_main
 #include "../../estoraje.c"
 #undef main
@@ -19,7 +14,6 @@
 
 enum { CHUNKS_PER_VALUE = 3 };
 
-static const char chunk_contents[CHUNK_SIZE] = "contents";
 static struct partition the_partition;
 static struct log *const the_log = &the_partition.log;
 static FILE *log_file;
@@ -65,14 +59,14 @@ static enum error execute(struct record record) {
     return request.outcome.error;
 }
 
-/* The record's key is valid until the next call. */
+/* The record's key is valid until the next call. Nothing here depends on the
+ * length of a chunk, so it is short. */
 static struct record chunk_record(uint64_t upload_id, uint64_t number) {
     static uint8_t storage[CHUNK_KEY_SIZE];
 
-    return (struct record){
-        .kind = RECORD_CHUNK,
-        .key = chunk_key(upload_id, number, storage),
-        .value = {(const uint8_t *)chunk_contents, CHUNK_SIZE}};
+    return (struct record){.kind = RECORD_CHUNK,
+                           .key = chunk_key(upload_id, number, storage),
+                           .value = slice_of("contents")};
 }
 
 static enum error write_chunk(uint64_t upload_id, uint64_t number) {
