@@ -281,7 +281,7 @@ static void test_salvaged_replica_fetches_what_it_lost(void **state) {
     print_step("a missing log");
     run_in_data_dir(node, "rm 000.log");
     check_startup_fails(node, "000.log is missing");
-    check_report(salvage(node), "from the other replicas");
+    check_report(salvage(node), "other replicas");
     check_first_node_catches_up(nodes);
 
     print_step("a corrupt value, after which no record may be kept");
