@@ -85,7 +85,7 @@ static void script_repeated_pauses(void) {
               to_seconds(duration));
         host->process.busy_until = sim.now + duration;
         while (sim.now < next_pause_at && !run_has_failed()) {
-            if (i >= TOLERATED_PAUSES)
+            if (i >= TOLERATED_PAUSES && invariants_are_enabled)
                 check_is_kept_out(host);
             run_for(KEPT_OUT_INTERVAL);
         }

@@ -96,7 +96,8 @@ static void server_step(struct host *host) {
 /* Run `estoraje -salvage`, which ends by calling exit(). */
 static void server_salvage(struct host *host) {
     char program[] = "estoraje", flag[] = "-salvage";
-    char *argv[] = {program, flag, NULL};
+    char limit[] = "-partitions=1"; /* Used only if the disk has no data. */
+    char *argv[] = {program, flag, limit, NULL};
 
     trace("the operator runs -salvage on %s", host->name);
     node_start(argv);

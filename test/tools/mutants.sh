@@ -37,7 +37,8 @@ test_mutant() {
         echo "FAILED $name survived $runs runs"
         return 1
     fi
-    if ! reason=$(grep -m 1 '^SEED=' "$output"); then
+    if grep -q 'the simulator cannot continue' "$output" ||
+        ! reason=$(grep -m 1 '^SEED=' "$output"); then
         echo "FAILED $name crashed the simulation; see $output"
         return 1
     fi
