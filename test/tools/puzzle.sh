@@ -23,7 +23,11 @@ export NO_INVARIANTS=1
 
 # Build the player's copy and do $1 runs. Succeed if all of them pass.
 simulate() {
-    simulation_build $directory -DNDEBUG || exit 1
+    if ! simulation_build $directory -DNDEBUG; then
+        echo "$source does not compile. If you have updated the" >&2
+        echo "repository since the puzzle began, run \`make puzzle new\`." >&2
+        exit 1
+    fi
     SEED=1 RUNS=$1 $directory/sim >$state/output 2>&1
 }
 
