@@ -127,6 +127,7 @@ static void test_compaction_keeps_up_with_writes(void **state) {
  * overwritten. /_ready reports this, and the other logs are still compacted. */
 static void test_corrupt_log_does_not_block_other_logs(void **state) {
     enum { KEY_COUNT = 40, VALUE_BYTES = 50000, OVERWRITES = 4 };
+    enum { MEBIBYTE = 1 << 20 };
     enum { CORRUPT_PARTITION, INTACT_PARTITION, PARTITION_COUNT };
     struct server *node = standalone_new("node", PARTITION_COUNT);
     char *value = repeated_char('v', VALUE_BYTES);
@@ -134,6 +135,7 @@ static void test_corrupt_log_does_not_block_other_logs(void **state) {
     (void)state;
     standalone_start(node);
     put_keys(node, KEY_COUNT, value, 201);
+    long live_bytes = log_file_size(node, INTACT_PARTITION);
     for (int round = 0; round < OVERWRITES; round++) {
         server_stop(node);
         if (round == 0)
@@ -144,7 +146,9 @@ static void test_corrupt_log_does_not_block_other_logs(void **state) {
     }
     free(value);
 
-    wait_for_log_smaller_than(node, INTACT_PARTITION, KEY_COUNT * VALUE_BYTES);
+    /* A log may keep as much garbage as live data, or else up to 1 MiB. */
+    wait_for_log_smaller_than(node, INTACT_PARTITION,
+                              2 * live_bytes + MEBIBYTE);
     server_wait_response(node, "/_ready", 200, "corrupt", TIMEOUT_MS);
     server_stop(node);
 }
