@@ -116,11 +116,12 @@ struct relayed_connection {
     int fd;
     int peer_port;
     atomic_uint nodes; /* Its destination, and its origin once that is known. */
+    atomic_bool has_ended;
 };
 
 /* One direction of a connection. Each has a thread of its own. */
 struct stream {
-    const struct relayed_connection *connection;
+    struct relayed_connection *connection;
     int from_fd, to_fd;
     pthread_t thread;
 };
@@ -144,6 +145,7 @@ static inline void *stream_main(void *arg) {
     }
     shutdown(stream->from_fd, SHUT_RDWR);
     shutdown(stream->to_fd, SHUT_RDWR);
+    stream->connection->has_ended = true;
     return NULL;
 }
 
@@ -152,11 +154,27 @@ static inline void stream_start(struct stream *stream) {
         abort();
 }
 
-/* Copy in both directions until the connection ends.
- *
- * Finding the origin can take long on a busy machine. If the traffic waited for
- * that, the node would time out and reconnect, and the lookups would pile up.
- * So the traffic goes first, unless a link is blocked right now. */
+static inline bool
+connection_may_be_blocked(const struct relayed_connection *connection) {
+    return (blocked_pair & connection->nodes) != 0;
+}
+
+/* Finding a connection's origin is expensive on a machine with many sockets, so
+ * put it off until a block involves the destination. An open connection thus
+ * stops a moment after network_block(). */
+static inline void
+connection_identify_when_needed(struct relayed_connection *connection) {
+    enum { CHECK_INTERVAL_MS = 20 };
+
+    while (!connection_may_be_blocked(connection)) {
+        if (connection->has_ended)
+            return;
+        sleep_ms(CHECK_INTERVAL_MS);
+    }
+    connection->nodes |= connection_origin(connection->fd);
+}
+
+/* Copy in both directions until the connection ends. */
 static inline void relay_traffic(struct relayed_connection *connection,
                                  int upstream_fd) {
     struct stream inbound = {.connection = connection,
@@ -165,14 +183,14 @@ static inline void relay_traffic(struct relayed_connection *connection,
     struct stream outbound = {.connection = connection,
                               .from_fd = upstream_fd,
                               .to_fd = connection->fd};
-    bool may_be_blocked = (blocked_pair & connection->nodes) != 0;
+    bool opened_during_block = connection_may_be_blocked(connection);
 
-    if (may_be_blocked)
+    if (opened_during_block)
         connection->nodes |= connection_origin(connection->fd);
     stream_start(&inbound);
     stream_start(&outbound);
-    if (!may_be_blocked)
-        connection->nodes |= connection_origin(connection->fd);
+    if (!opened_during_block)
+        connection_identify_when_needed(connection);
     pthread_join(inbound.thread, NULL);
     pthread_join(outbound.thread, NULL);
 }
@@ -206,6 +224,7 @@ static inline void *relay_main(void *arg) {
         struct relayed_connection *accepted =
             realloc_or_abort(NULL, sizeof *accepted);
         accepted->fd = fd;
+        atomic_init(&accepted->has_ended, false);
         atomic_init(&accepted->nodes, node_bit((int)(relay - relays)));
         accepted->peer_port = relay->server->peer_port;
 
