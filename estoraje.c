@@ -21,8 +21,8 @@
  * never touch etcd. Instead, the nodes grant each other leases, which prove to
  * a replica that the others have not moved on without it.
  *
- * One thread runs an event loop and owns all state. Worker threads make the few
- * calls that can block for a long time, such as fsync().
+ * One thread runs an event loop and owns all state. Worker threads make the
+ * frequent calls that can block for a long time, such as fsync() on a log.
  *
  * THE CHAPTERS
  *
@@ -40,7 +40,7 @@
  *   * Heartbeats and leases         links, failure detection and leases
  *   * Replication                   the protocol and why it is safe
  *   * Compaction                    reclaiming disk space
- *     View summaries                what a new view changes, for the log
+ *     View summaries                telling the operator what has changed
  *   * Reconfiguration               planning and adopting the next view
  *     etcd                          compare-and-swap on the view
  *   * Request processing            reads, writes, listings and forwarding
@@ -94,9 +94,12 @@
 #include "ring.h"
 
 #define PROGRAM_VERSION "2.0"
-#define DISK_FORMAT     3 /* Of the file "node" and of the logs. */
-#define OLD_DISK_FORMAT 2 /* The same logs, but no files if empty. */
 #define PEER_PROTOCOL   1
+#define DISK_FORMAT     3
+
+/* We also open directories in this format. Their logs already have today's
+ * format, but a log without records has no file. */
+#define OLD_DISK_FORMAT 2
 
 #define KIB ((size_t)1 << 10)
 #define MIB ((size_t)1 << 20)
@@ -263,7 +266,7 @@ struct log {
     bool has_job; /* A worker is syncing or truncating the file. */
     uint64_t job_started_runtime;
 
-    /* log_reset_index() clears the remaining fields. */
+    /* log_forget_records() clears the remaining fields. */
     uint64_t size;           /* The file offset of the next record. */
     uint64_t last_version;   /* 0 if the log is empty. */
     uint64_t commit_version; /* Like Raft's commit index. */
@@ -323,7 +326,7 @@ struct follower {
     enum follower_state state;
     struct conn *link; /* Where we sent FETCH, if connected. */
     uint64_t next_fetch_at;
-    bool has_acked; /* We have sent an ACK since the last FETCH. */
+    bool is_ack_forced; /* Send ACK even if these two have not changed. */
     uint64_t acked_match_version, acked_synced_version;
 };
 
@@ -341,7 +344,7 @@ struct partition {
     /* The remaining fields are reset for every epoch. */
     enum partition_state state;
     uint64_t state_since;
-    uint64_t durable_version;      /* Committed and synced on all replicas. */
+    uint64_t durable_version;      /* See leader_durable_version(). */
     uint64_t sync_request_version; /* A replica wants this to be durable. */
     struct leader leader;
     struct follower follower;
@@ -557,7 +560,7 @@ struct remote {
 enum conn_kind {
     CONN_CLIENT_LISTENER,
     CONN_PEER_LISTENER,
-    CONN_JOB_PIPE, /* Workers return finished jobs through this pipe. */
+    CONN_RESULT_PIPE, /* Workers return finished jobs through this pipe. */
     CONN_CLIENT,
     CONN_ETCD,
     CONN_LINK_OUTBOUND,
@@ -573,7 +576,11 @@ struct conn {
     bool is_established;
     bool is_dead; /* It will be freed at the end of this iteration. */
     uint64_t last_io_at;
-    uint64_t exchange_started_at; /* We last sent, or new input began. */
+
+    /* When the pending input began to arrive, or when we last sent
+     * something. */
+    uint64_t exchange_started_at;
+
     uint64_t last_received_runtime;
     struct buf in, out;
     struct client client; /* Only for CONN_CLIENT. */
@@ -792,7 +799,7 @@ struct stats {
     uint64_t responses[STATUS_LIMIT]; /* By HTTP status. */
     uint64_t longest_iteration_ms, longest_iteration_at;
     uint64_t next_mismatch_warning_at;
-    unsigned unlogged_resyncs;
+    unsigned unannounced_resyncs;
 };
 
 struct node {
@@ -1347,10 +1354,10 @@ static const struct {
         {404, "no node has that name; /_cluster_status lists the nodes"},
     [ERR_LAST_NODE] =
         {409, "no other live node could take over its data; add a node first"},
-    [ERR_NODE_HAS_DATA] =
-        {409,
-         "the node is unreachable but is still a replica; wait until it is "
-         "evicted or restart it (?force removes it anyway, and may lose data)"},
+    [ERR_NODE_HAS_DATA] = {409,
+                           "the node is unreachable but is still a replica; "
+                           "start it again, or retry after it has been evicted "
+                           "(?force removes it anyway, and may lose data)"},
 };
 
 /* Write the message for an error. `detail` is the node name or the limit that
@@ -1367,12 +1374,7 @@ static void error_format(char message[MESSAGE_TEXT_MAX], enum error error,
  * its newest record, so a read costs one pread(). Overwritten records stay in
  * the file until compaction removes them.
  *
- * Every partition has a file on every node, so a missing file is always an
- * error. In a cluster, the file of an empty log has no contents. On a
- * standalone node it contains LOG_MAGIC, so that we notice if a file is emptied
- * by accident.
- *
- * The first write adds a 64-byte header:
+ * The file begins with a 64-byte header:
  *
  *   Offset  Size  Contents
  *        0     8  LOG_MAGIC, which identifies the format
@@ -1397,9 +1399,15 @@ static void error_format(char message[MESSAGE_TEXT_MAX], enum error error,
  * The value has its own checksum so that recovery can index a record without
  * reading its value. The first checksum is seeded with the cluster id, so that
  * a record from another cluster is never mistaken for one of ours.
+ *
+ * Every partition has a file on every node, so a missing file is always an
+ * error. The header is written together with the first record. Until then, the
+ * file is empty, so that discarding a log needs no disk space. A standalone
+ * node never discards a log, and starts each file with LOG_MAGIC instead. It
+ * can then tell if a file has been emptied by accident.
  */
 
-#define LOG_MAGIC          "estoraj3" /* The last character is DISK_FORMAT. */
+#define LOG_MAGIC          "estoraj3" /* The digit is a format version. */
 #define LOG_MAGIC_SIZE     8
 #define LOG_HEADER_SIZE    64
 #define RECORD_HEADER_SIZE 32
@@ -1475,8 +1483,8 @@ static bool disk_is_full(void) {
            !disk_has_whole_reserve();
 }
 
-/* Delete a reserve file, unless only `keep_count` of them are left. Return true
- * if we did, so that a write that ran out of space should be tried again. */
+/* Free some space by deleting a reserve file. Return false, deleting nothing,
+ * if no more than `keep_count` of them are left. */
 static bool disk_release_reserve(unsigned keep_count) {
     struct disk_state *disk = &node->disk;
 
@@ -1487,8 +1495,8 @@ static bool disk_release_reserve(unsigned keep_count) {
     return true;
 }
 
-/* Make sure that a reserve file exists. Return false if it does not fit. After
- * any other error, we have to do without its protection. */
+/* Create a reserve file if it is missing. Return false only if there is no
+ * space for it. Any other failure must not make the disk count as full. */
 static bool reserve_file_create(const char *name, uint64_t size) {
     int fd = open(name, O_WRONLY | O_CREAT | O_CLOEXEC, 0666);
     int error = 0;
@@ -1723,8 +1731,9 @@ static uint64_t partition_first_hash(unsigned partition_id) {
     return (UINT64_MAX / node->partition_count + 1) * partition_id;
 }
 
-/* Hash a record's key for the index of a partition. This equals key_hash() for
- * a client's key. For a chunk, it moves the hash into the partition's range. */
+/* Hash a record's key for the index of a partition, forcing the result into
+ * that partition's range. A client's key is in that range anyway. A chunk's key
+ * is not, because chunks are stored in the partition of their value. */
 static struct hash index_hash(unsigned partition_id, struct slice key) {
     struct hash hash = key_hash(key);
 
@@ -1932,7 +1941,7 @@ static void log_init(struct log *log, unsigned partition_id,
 }
 
 /* Forget everything that was derived from the log's records. */
-static void log_reset_index(struct log *log) {
+static void log_forget_records(struct log *log) {
     free(log->index.entries);
     free(log->sparse_index);
     while (log->orphans.oldest != NULL) {
@@ -2051,8 +2060,9 @@ static void log_mark_corrupt(struct log *log, uint64_t offset) {
     log->is_corrupt = true;
 }
 
-/* Return true if this is an unfinished copy of a compacted log. Such a copy is
- * useless, because it does not describe the data at any point in time. */
+/* Return true if a full resync of this log has not reached the horizon yet. The
+ * log is useless until then, because a prefix of a compacted log does not
+ * describe the data at any point in time. */
 static bool log_is_partial_copy(const struct log *log) {
     return log->last_version < log->compaction_horizon;
 }
@@ -2247,7 +2257,7 @@ static void partition_schedule(const struct partition *partition) {
 static void log_close(struct log *log) {
     if (log->fd >= 0)
         job_submit(&(struct job){.kind = JOB_CLOSE, .fd = log->fd});
-    log_reset_index(log);
+    log_forget_records(log);
 }
 
 /* Complete a sync or truncate job and submit it. Return false if we are out of
@@ -2350,7 +2360,7 @@ static void log_finish_job(const struct job *job) {
         log->io_error = job->error;
         log->is_indexed = true; /* A failed truncation keeps the old index. */
     } else if (job->kind == JOB_TRUNCATE) {
-        log_reset_index(log);
+        log_forget_records(log);
         if (partition->id < node->recovery.next_partition)
             node->recovery.next_partition = partition->id;
     } else {
@@ -2428,7 +2438,8 @@ static bool log_open_existing(struct log *log) {
     return log->fd >= 0;
 }
 
-/* Return true if an open file with a blank header counts as an empty log. */
+/* A file has no header, not even the magic bytes. Return true if that means
+ * that the log has no records, and false if it means corruption. */
 static bool log_may_be_blank(const struct log *log) {
     /* Our first start was interrupted, so nothing has been stored yet. */
     if (!node->is_identity_saved)
@@ -2646,7 +2657,7 @@ static enum error http_find_headers_end(struct slice input, size_t *scanned,
             return ERR_NONE;
         *scanned = end;
 
-        /* The empty line consists of its CR. http_parse() checks that. */
+        /* Without its LF, an empty line has at most one byte, the CR. */
         if (line.len <= 1) {
             *len = end;
             return ERR_NONE;
@@ -3191,7 +3202,7 @@ static struct conn *endpoint_connect(struct endpoint *endpoint,
 
 #define FILE_LIMIT_MAX 1000000
 #define SPARE_FDS      64 /* For pipes, small files and SPARE_LINKS. */
-#define SPARE_LINKS    32 /* Peers may exceed the limit by this much. */
+#define SPARE_LINKS    32 /* Links may exceed loop.conn_limit by this. */
 #define CONNS_MIN      64
 
 /* Raise the limit on file descriptors, and work out how many connections it
@@ -3761,12 +3772,13 @@ static void logs_create_files(void) {
  *            because it has stalled several times recently.
  *   GOOD     Neither of the above.
  *
- * Evictions, promotions and the status pages all rely on this one verdict.
+ * Evictions, promotions and the status pages all rely on this verdict. A
+ * replica can also fail in a single partition; see replica_health().
  *
  * Leases. A heartbeat reply also grants a lease, which says: "For the next
- * second, I will not join any epoch that you do not know about." A replica that
- * holds a lease from every other replica knows that no write can be committed
- * without it, so it can serve reads from its own log.
+ * second, I will take part in a new epoch only if you know about it." A replica
+ * that holds a lease from every other replica knows that no write can be
+ * committed without it, so it can serve reads from its own log.
  *
  * The holder counts 1000 ms from the moment it sent the heartbeat, and the
  * grantor counts 1100 ms from the moment it replied. The holder therefore gives
@@ -3782,9 +3794,9 @@ static void logs_create_files(void) {
 
 /* A longer gap between two replies counts as a stall, and earns a penalty. A
  * peer is on probation while its penalty is above the threshold. */
-#define STALL_MS       600
-#define PENALTY_MAX_MS (9 * PENALTY_STEP_MS)
-#define PROBATION_MS   (3 * PENALTY_STEP_MS)
+#define STALL_MS               600
+#define PENALTY_MAX_MS         (9 * PENALTY_STEP_MS)
+#define PROBATION_THRESHOLD_MS (3 * PENALTY_STEP_MS)
 
 #define LEASE_MS              1000
 #define LEASE_GRANT_MS        (LEASE_MS + LEASE_MS / 10)
@@ -3825,7 +3837,8 @@ static enum health node_health(unsigned slot) {
 
     if (peer_is_unreachable(slot))
         return HEALTH_FAILED;
-    if (peer->report.is_sync_overdue || peer_penalty_ms(peer) > PROBATION_MS)
+    if (peer->report.is_sync_overdue ||
+        peer_penalty_ms(peer) > PROBATION_THRESHOLD_MS)
         return HEALTH_SLOW;
     return HEALTH_GOOD;
 }
@@ -3839,13 +3852,14 @@ static void peer_note_reply(struct peer *peer) {
     peer->mismatch[0] = '\0';
 
     /* A network can pass small packets and drop large ones. Heartbeats would
-     * then work while replication is stuck. So if there is a data link, the
-     * peer counts as heard only when that link last delivered something. */
+     * then work while replication is stuck. So if there is a data link, we use
+     * the time of its last delivery instead of the time of the reply. */
     if (data_link != NULL && data_link->is_established)
         heard_runtime = data_link->last_received_runtime;
 
-    /* After a pause, the data link may still show a time from the middle of
-     * that pause. Using it would split one stall into two, so we ignore it. */
+    /* If that delivery is not recent, we learn nothing new from the reply. The
+     * time that we record then advances in one step when the link resumes, so
+     * the stall is counted once. */
     if (node->runtime > heard_runtime + HEARTBEAT_MS)
         return;
     if (heard_runtime > peer->last_heard_runtime + STALL_MS)
@@ -3909,10 +3923,11 @@ static void peer_announce_health(unsigned slot) {
                                         : "no heartbeat reply for a second");
         break;
     case HEALTH_SLOW:
-        server_log("warning", "node %s is slow: %s", name,
-                   peer->report.is_sync_overdue
-                       ? "a sync is overdue"
-                       : "it is on probation after repeated stalls");
+        server_log(
+            "warning", "node %s is slow: %s", name,
+            peer->report.is_sync_overdue
+                ? "a sync is overdue"
+                : "it is on probation after repeated stalls or slow syncs");
         break;
     case HEALTH_GOOD:
         server_log("info", "node %s is %s again", name,
@@ -4007,7 +4022,7 @@ static struct node_report report_decode(const struct message *message) {
 /* ---- Heartbeats. */
 
 /* Record which view a peer has, and send it ours if ours is newer. */
-static void peer_sync_view(struct conn *link, uint64_t peer_view_number) {
+static void peer_offer_view(struct conn *link, uint64_t peer_view_number) {
     if (link->remote.slot != NO_SLOT)
         node->peers[link->remote.slot].view_number = peer_view_number;
     if (peer_view_number >= node->view->number)
@@ -4049,19 +4064,19 @@ static void handle_heartbeat(struct conn *link, const struct message *message) {
     bool is_live_member = slot != NO_SLOT && !node->peers[slot].has_exited;
     bool has_current_view =
         message->heartbeat.view_number >= node->view->number;
-    struct message reply = {.type = MESSAGE_HEARTBEAT_REPLY};
+    struct message out = {.type = MESSAGE_HEARTBEAT_REPLY};
     struct buf report_text = {0};
 
-    reply.reply.heartbeat_sent_at = message->heartbeat.sent_at;
-    reply.reply.view_number = node->view->number;
+    out.reply.heartbeat_sent_at = message->heartbeat.sent_at;
+    out.reply.view_number = node->view->number;
     if (is_live_member && has_current_view) {
         node->peers[slot].lease_granted_until = now_ms() + LEASE_GRANT_MS;
-        reply.reply.flags |= REPLY_GRANTS_LEASE;
+        out.reply.flags |= REPLY_GRANTS_LEASE;
     }
-    report_encode(&node->peers[node->my_slot].report, &reply, &report_text);
-    message_send(link, &reply);
+    report_encode(&node->peers[node->my_slot].report, &out, &report_text);
+    message_send(link, &out);
     buf_free(&report_text);
-    peer_sync_view(link, message->heartbeat.view_number);
+    peer_offer_view(link, message->heartbeat.view_number);
 }
 
 static void handle_heartbeat_reply(struct conn *link,
@@ -4070,6 +4085,8 @@ static void handle_heartbeat_reply(struct conn *link,
     struct node_report report = report_decode(message);
 
     peer_note_reply(peer);
+
+    /* Replies are frequent, so an overdue sync soon means probation. */
     if (report.is_sync_overdue)
         peer_penalize(peer);
     if (message->reply.flags & REPLY_GRANTS_LEASE) {
@@ -4079,7 +4096,7 @@ static void handle_heartbeat_reply(struct conn *link,
         peer->lease_held_until = max(peer->lease_held_until, expiry);
     }
     report_store(link->remote.slot, &report);
-    peer_sync_view(link, message->reply.view_number);
+    peer_offer_view(link, message->reply.view_number);
 }
 
 /* ---- Links. */
@@ -4272,11 +4289,12 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  * and nothing is removed. This is the only repair mechanism: a follower uses it
  * whether it is new, was disconnected, or lost its disk. Every message names
  * its epoch and has no effect in any other.
+ *
  * RULES
  *
- * A quorum is a majority of the replication factor: two nodes with the default
- * factor of three. One log is more up to date than another if its last version
- * is higher.
+ * A quorum is a majority of the replication factor, but at least two nodes.
+ * With the default factor of three, it is two. One log is more up to date than
+ * another if its last version is higher.
  *
  *   1. An epoch becomes active only when all of its replicas have copied the
  *      most up-to-date log among them. Any other log might lack committed
@@ -4290,11 +4308,11 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *      harmless: the lease has expired, or its holder has exited or knows of
  *      the new epoch. Any other holder may still be serving reads.
  *   5. Once a learner has caught up, commits wait for it too. Otherwise it
- *      could fall behind again just as a view makes it a replica. For the same
- *      reason, it may not discard its log during that epoch.
+ *      could fall behind again just as a view makes it a replica. It must also
+ *      keep its log until the epoch ends.
  *   6. A replica is evicted only if a quorum of the other replicas is healthier
- *      than it is. The first healthy replica makes this decision, so that the
- *      replicas do not propose competing changes.
+ *      than it is. The leader makes this decision, or the next replica if the
+ *      leader is the one in trouble.
  *   7. Compaction removes old records, up to a version that we call its
  *      horizon. A follower whose log ends before the horizon might miss a
  *      tombstone, so it discards its log and copies all of the leader's. That
@@ -4302,15 +4320,14 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *   8. A restart begins a new epoch in all of the node's partitions, because
  *      the node may have lost records that it acknowledged. It has also
  *      forgotten its leases, so it waits as if it had just granted one.
- *   9. New replicas must not be able to take over without an old one, which
- *      alone knows the old leases and commits. A view therefore promotes less
- *      than a quorum of learners, and a leader accepts learners only if its own
- *      log is verified.
+ *   9. A view promotes less than a quorum of learners, and a leader accepts
+ *      learners only if its own log is verified. This keeps new replicas from
+ *      taking over without the consent of an old one.
  *
- * A log is verified once its node has been a replica in an active epoch, or has
- * led an epoch and found that no replica has a more up-to-date log. It stays
- * verified until the node restarts or leaves the replica set.
- *
+ * A verified log is one that is known to have every committed record. A node
+ * knows this once it has been a replica in an active epoch. A leader also knows
+ * it once every replica has sent FETCH and none of them was ahead. The node
+ * forgets it when it restarts or leaves the replica set.
  *
  * EXAMPLE: THE LEADER IS ISOLATED
  *
@@ -4348,38 +4365,42 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *
  * If A returns with an empty disk instead, it has a new directory id and counts
  * as a different node. B evicts the old A, and the new one joins as a learner.
+ *
  * WHY COMMITTED RECORDS SURVIVE
  *
- * Suppose that record R was committed in epoch 7.
+ * Suppose that record R has been committed. We show that every later active
+ * epoch has R, by induction over the views.
  *
- *   1. Every replica of epoch 7 has R (rule 2), and so does every learner that
- *      the next view promotes (rule 5).
- *   2. At least a quorum of them remains in the replica set (rule 6). We assume
- *      that one of those, B, keeps its data.
- *   3. The next active epoch adopts a log that is at least as up to date as B's
- *      (rule 1). So that log ends at R or at a later record.
- *   4. If it ends in epoch 7, it is a prefix of the log of that epoch's leader,
- *      and contains R. If it ends in a later epoch, it was copied from a leader
- *      that had R, as these same steps show for that leader's epoch.
+ *   1. When R was committed, every replica had it (rule 2).
+ *   2. Only promotion adds a replica. The learner has copied a verified log
+ *      (rule 9) and has every commit since then (rule 5), so it has R too.
+ *   3. Every later replica set thus consists of nodes that have had R, and
+ *      evictions leave at least a quorum of them (rule 6). Some may lose R in a
+ *      crash. We assume that at least one of them, B, does not.
+ *   4. A log is verified, or an epoch activated, only after all replicas have
+ *      been compared (rule 1). The winning log is at least as up to date as
+ *      B's, so it ends at R or at a later record.
+ *   5. The leader that wrote that last record had R, either because it wrote R
+ *      or because its epoch was active. Logs are copied from the leader without
+ *      gaps, so the winning log has R.
  *
  * WHY READS ARE NEVER STALE
  *
- * Suppose that A serves a read in epoch 7, whose replicas are A, B and C. We
- * show that A has every write that was acknowledged before the read began.
+ * Suppose that node A serves a read in epoch E. We show that A has every write
+ * that was acknowledged before the read began. Call the replicas of E "old".
  *
- *   1. A write that was committed in epoch 7 or earlier is in A's log. A may
- *      not know yet that it is committed, but then the read waits for COMMIT
- *      instead of returning the older value (rule 3).
- *   2. A write in a later epoch needs that epoch to be active, so all of its
- *      replicas must have joined it.
- *   3. That cannot happen unless A, B or C has joined an epoch after 7. For
- *      example, view 8 may leave {B, D}, where D is new. It cannot leave {D,
- *      E}, because it promotes less than a quorum (rule 9). View 9 could leave
- *      {D, E}, but only after E has been a learner in epoch 8. If B leads epoch
- *      8, B has joined it in order to accept E. If D leads, D has had to verify
- *      its log against B's, so again B has joined.
- *   4. B joins only when its lease to A is harmless (rules 4 and 8). By then, A
- *      has stopped serving reads in epoch 7. So there can be no such write.
+ *   1. A write that was committed in E or earlier is in A's log. A may not know
+ *      yet that it is committed, but then the read waits for COMMIT instead of
+ *      returning the older value (rule 3).
+ *   2. A is still in E and holds a lease from every other old replica (rule 3).
+ *      So no old replica has joined a later epoch (rules 4 and 8).
+ *   3. The view that ends E promotes less than a quorum (rule 9), and a replica
+ *      set keeps a quorum (rule 6). So the new set contains an old replica.
+ *   4. That stays true in all later views, because no more learners can be
+ *      accepted. An old leader would have to join the epoch first. A new leader
+ *      would have to verify its log, which takes a FETCH from the old replica.
+ *   5. An epoch becomes active only when all of its replicas have joined it. So
+ *      no epoch after E is active, and no write has been committed in one.
  *
  *
  * WHAT IS DELIBERATELY NOT HANDLED
@@ -4405,7 +4426,7 @@ static bool handle_hello(struct conn *link, const struct message *message) {
 #define FETCH_RETRY_MS      5   /* The delay after RETRY. */
 #define FETCH_BACKOFF_MS    200 /* The delay when our disk may be failing. */
 #define LEARNER_SYNC_MS     20
-#define FOLLOWER_STALL_MS   2000 /* A follower that stalls longer fails. */
+#define ACK_TIMEOUT_MS      2000 /* A follower that stalls longer fails. */
 #define HANDSHAKE_BUDGET_MS 200  /* Time for handshakes in one iteration. */
 #define LINK_QUEUE_MAX      (4 * MIB) /* Bytes queued on a link at any time. */
 
@@ -4504,16 +4525,16 @@ static void partition_request_sync(struct partition *partition,
     if (version <= partition->sync_request_version)
         return;
     partition->sync_request_version = version;
-    partition->follower.has_acked = false;
+    partition->follower.is_ack_forced = true;
     partition->leader.is_commit_announced = false;
     partition_schedule(partition);
 }
 
 /* ---- Which nodes are fit to be replicas. */
 
-/* Return the size of a quorum. It is at least two, because a view promotes less
- * than a quorum (rule 9), and we must be able to promote one learner. */
-static unsigned cluster_majority(void) {
+/* Return the size of a quorum. With a quorum of one, rule 9 would forbid every
+ * promotion, so the minimum is two. */
+static unsigned cluster_quorum(void) {
     return (unsigned)max(node->cluster.replication_factor, 2) / 2 + 1;
 }
 
@@ -4539,7 +4560,7 @@ static enum health replica_health(struct partition *partition, unsigned slot) {
                      partition_has_joined_epoch(partition) &&
                      !partition->log.is_corrupt;
     if (can_judge &&
-        node->runtime > progress->progress_runtime + FOLLOWER_STALL_MS)
+        node->runtime > progress->progress_runtime + ACK_TIMEOUT_MS)
         return HEALTH_FAILED;
     return node_health(slot);
 }
@@ -4560,7 +4581,7 @@ static bool replica_is_dispensable(struct partition *partition,
     for (unsigned rank = 0; rank < set->count; rank++)
         if (replica_health(partition, set->slots[rank]) > health)
             healthier_count++;
-    return healthier_count >= cluster_majority();
+    return healthier_count >= cluster_quorum();
 }
 
 /* ---- Writing and reading, in the order of the five steps above. */
@@ -4624,29 +4645,37 @@ static void leader_replicate(struct partition *partition, struct slice record) {
     }
 }
 
+/* Append a record that the leader has sent. Return false on failure. */
+static bool follower_store_record(struct partition *partition,
+                                  const struct record *record) {
+    bool is_learner = !partition_is_replica(partition);
+    bool was_empty = partition->log.last_version == 0;
+
+    /* Nothing waits for a learner, so it must leave the disk's reserve
+     * alone. */
+    if (is_learner && !disk_has_whole_reserve())
+        return false;
+    if (log_append(&partition->log, record) != 0)
+        return false;
+    if (is_learner && was_empty)
+        node->stats.unannounced_resyncs++;
+    return true;
+}
+
 /* Step 3. Append a record from the leader. We need not check for gaps: the
  * leader sends records in order on one link, starting where the handshake
  * ended. If the record is invalid or cannot be written, we repeat the
  * handshake. */
 static void handle_append(struct partition *partition,
                           const struct message *message) {
-    struct log *log = &partition->log;
     struct record record;
 
     if (partition->follower.state != FOLLOWER_STREAMING)
         return; /* It was sent before our latest FETCH arrived. */
-
-    /* A replica must always try, because commits wait for it. A learner must
-     * not use up the reserve, which this node's replicas need for deletes. */
-    bool is_replica = partition_is_replica(partition);
-    bool has_space = is_replica || disk_has_whole_reserve();
-    bool starts_resync = !is_replica && log->last_version == 0;
     bool is_valid = record_decode(message->body, &record) &&
-                    record.version > log->last_version;
-    if (!is_valid || !has_space || log_append(log, &record) != 0)
+                    record.version > partition->log.last_version;
+    if (!is_valid || !follower_store_record(partition, &record))
         follower_restart(&partition->follower, node->now + FETCH_BACKOFF_MS);
-    else if (starts_resync)
-        node->stats.unlogged_resyncs++;
 }
 
 /* Tell the leader how far our log extends, if that has changed. This runs once
@@ -4656,11 +4685,12 @@ static void follower_send_ack(struct partition *partition) {
     uint64_t match_version = log_ackable_version(&partition->log);
     uint64_t synced_version = partition->log.synced_version;
 
-    if (follower->has_acked && follower->acked_match_version == match_version &&
+    if (!follower->is_ack_forced &&
+        follower->acked_match_version == match_version &&
         follower->acked_synced_version == synced_version)
         return;
 
-    follower->has_acked = true;
+    follower->is_ack_forced = false;
     follower->acked_match_version = match_version;
     follower->acked_synced_version = synced_version;
 
@@ -4737,8 +4767,8 @@ static uint64_t leader_durable_version(const struct partition *partition) {
             !node->peers[progress->slot].report.is_sync_overdue)
             version = min(version, progress->synced_version);
     }
-    /* A follower that compacts depends on our disk too. If we are the only
-     * replica, we can skip syncing a file that is about to be replaced. */
+    /* Our own log counts too, unless we are the only replica. In that case the
+     * only compaction is ours, and it syncs its own copy. */
     if (partition->replicas->count > 1 &&
         !node->peers[node->my_slot].report.is_sync_overdue)
         version = min(version, partition->log.synced_version);
@@ -4819,9 +4849,9 @@ static void handle_commit(struct partition *partition,
     partition_request_sync(partition, message->commit.sync_request_version);
 }
 
-/* Step 5 and rule 3. Return true if this node may respond from its own log.
- * Call this after the request has arrived. It reads the clock rather than
- * node->now, because the process may have been paused during this iteration. */
+/* Step 5 and rule 3. Return true if this node may respond from its own log. The
+ * leases must be valid at some moment after the request has arrived. So we read
+ * the clock, since node->now may be from before a pause. */
 static bool partition_can_serve(const struct partition *partition) {
     const struct replica_set *replicas = partition->replicas;
     const struct log *log = &partition->log;
@@ -4949,7 +4979,7 @@ static void follower_send_fetch(struct partition *partition) {
         return;
     follower->state = FOLLOWER_HANDSHAKE;
     follower->link = link;
-    follower->has_acked = false;
+    follower->is_ack_forced = true;
 
     bool needs_resync = learner_log_is_broken(partition) ||
                         log_is_partial_copy(&partition->log);
@@ -4977,10 +5007,9 @@ static bool leader_can_accept_fetch(struct partition *partition, unsigned slot,
     if (progress == NULL)
         return partition->leader.follower_count < FOLLOWERS_MAX;
 
-    /* Rule 5. A follower goes back to an earlier version only in order to
-     * replace a broken log. If it had caught up, a view that promotes it may be
-     * on its way, and may depend on that log. So it must wait for the next
-     * epoch. */
+    /* Rule 5. A FETCH for an earlier version means that the follower is about
+     * to discard a broken log. A follower that has caught up must not do that,
+     * because a view that relies on its log may already be in etcd. */
     bool has_regressed = message->fetch.last_version < progress->match_version;
     return !(progress->is_caught_up && has_regressed);
 }
@@ -5092,8 +5121,7 @@ static void follower_start_resync(struct partition *partition,
     partition->follower.next_fetch_at = node->now + FETCH_BACKOFF_MS;
 }
 
-/* Remove the records that the leader does not have. The handshake is complete
- * if our log already ended at the given version; otherwise it is repeated. */
+/* Remove the records that the leader does not have. */
 static void handle_truncate(struct partition *partition,
                             const struct message *message) {
     struct follower *follower = &partition->follower;
@@ -5104,18 +5132,21 @@ static void handle_truncate(struct partition *partition,
 
     assert(!partition_is_leader(partition));
 
-    /* Rule 7: we cannot go back to a point before our own horizon. */
+    /* The handshake is complete only if our log already ends where the leader
+     * expects. Otherwise we shorten it, if necessary, and send FETCH again. */
+    if (logs_match)
+        follower->state = FOLLOWER_STREAMING;
+    else
+        follower_restart(follower, follower->next_fetch_at);
+
+    /* We cannot go back to a point before our own horizon, because compaction
+     * has removed the values that were current then. */
     bool crosses_horizon =
         has_extra_records && version < log->compaction_horizon;
     if (version == 0 || crosses_horizon)
         follower_start_resync(partition, message->truncate.compaction_horizon);
     else if (has_extra_records)
         log_start_truncate(log, version);
-
-    if (logs_match)
-        follower->state = FOLLOWER_STREAMING;
-    else
-        follower_restart(follower, follower->next_fetch_at);
 }
 
 /* A partition can become active with only a partial copy of its log if an
@@ -5166,9 +5197,10 @@ static bool leader_expects_ack(const struct partition *partition,
 /* Bring the followers up to date and commit what they have.
  *
  * Replicas get our log only once we know that it is the most up to date. If it
- * is not, the next view changes the leader. Learners do not wait for this. If a
- * replica is gone for good, its FETCH never arrives, and we need a learner to
- * restore the quorum before we can evict it. */
+ * is not, the next view changes the leader. Learners are served regardless,
+ * since we accepted them only with a verified log. That matters if a replica is
+ * gone for good and never sends FETCH. A learner must then restore the quorum
+ * before we can evict that replica. */
 static void leader_step(struct partition *partition) {
     struct leader *leader = &partition->leader;
     bool has_best_log =
@@ -5202,7 +5234,7 @@ static void leader_step(struct partition *partition) {
 static void learners_repeat_acks(void) {
     for (unsigned i = 0; i < node->partition_count; i++)
         if (!partition_is_replica(&node->partitions[i]))
-            node->partitions[i].follower.has_acked = false;
+            node->partitions[i].follower.is_ack_forced = true;
 }
 
 static void follower_step(struct partition *partition) {
@@ -5313,8 +5345,10 @@ static void handle_leader_message(struct conn *link,
     case MESSAGE_COMMIT:
         handle_commit(partition, message);
         break;
-    default:
+    case MESSAGE_APPEND:
         handle_append(partition, message);
+        break;
+    default:
         break;
     }
 }
@@ -5355,11 +5389,12 @@ static void partition_forget_link(struct partition *partition,
  * Compaction drops overwritten records. It also drops tombstones, since a key
  * without a record is absent anyway. The log therefore loses its history up to
  * the horizon, and a follower that needs that history gets a full resync (rule
- * 7). A resync starts by discarding the follower's log, so we take two
- * precautions against it. The leader does not compact while a follower is
- * behind. And step 4 waits for the other replicas to sync, since a power
- * failure could otherwise put all of them behind our horizon and leave our log
- * as the only copy.
+ * 7). A full resync is dangerous, because the follower starts by discarding its
+ * log. So the leader does not compact while a follower is behind, and step 4
+ * waits for the other replicas to sync. Without that wait, a power failure
+ * could put all of them behind our horizon and leave our log as the only copy.
+ * The one exception is a replica whose sync is overdue, which we do not wait
+ * for.
  */
 
 #define COMPACT_EAGER_MIN_BYTES (4 * KIB) /* For an idle log or a full disk. */
@@ -5455,7 +5490,7 @@ static bool compaction_must_keep(const struct compaction *compaction,
     if (compaction->has_reached_end)
         return true;
 
-    /* Without the last record, its version could be assigned again. */
+    /* If we dropped the last record, the leader could reuse its version. */
     if (record->version == log->last_version)
         return true;
 
@@ -5544,7 +5579,7 @@ static void compaction_install(struct compaction *compaction) {
     struct log *log = &partition->log;
     struct log *copy = &compaction->copy;
 
-    /* Rule 7: only committed history is dropped, and the log ends as before. */
+    /* Only committed history is dropped, and the log ends as before. */
     assert(copy->compaction_horizon <= log->commit_version);
     assert(copy->last_version == log->last_version);
 
@@ -5587,8 +5622,9 @@ static bool compaction_must_abort(const struct compaction *compaction) {
     if (copy->io_error != 0)
         return true;
 
-    /* Generations come from one counter, so this means that the log has been
-     * truncated or discarded since we created the copy. */
+    /* All logs take their generations from one counter. If the log's is newer
+     * than the copy's, the log has been truncated or discarded in the
+     * meantime. */
     if (partition->log.generation >= copy->generation)
         return true;
     return compaction->has_reached_end && !partition_can_compact(partition);
@@ -5652,9 +5688,9 @@ static const struct {
     [CHANGE_EVICTED_SLOW] = {"evicted from", "slow"},
     [CHANGE_EVICTED_FAILED] = {"evicted from", "failed or stalled"},
     [CHANGE_DROPPED] = {"removed from", "assigned elsewhere"},
-    [CHANGE_LEADS_AFTER_FAILURE] = {"now leads", "failover"},
-    [CHANGE_LEADS_AFTER_TRANSFER] = {"now leads", "leadership transfer"},
-    [CHANGE_LEADS_AS_PREFERRED] = {"now leads", "preferred leader"},
+    [CHANGE_LEADS_AFTER_FAILURE] = {"takes over", "failover"},
+    [CHANGE_LEADS_AFTER_TRANSFER] = {"takes over", "leadership transfer"},
+    [CHANGE_LEADS_AS_PREFERRED] = {"takes over", "preferred leader"},
 };
 
 static enum view_change removal_reason(unsigned partition_id, unsigned slot) {
@@ -5767,9 +5803,10 @@ static void view_announce_changes(const struct view *old) {
  *   3. Sort the replicas, which determines the leader.
  *   4. Drop surplus replicas, once those that the ring assigns are in place.
  *
- * The first healthy replica manages the partition, and any other replica may
- * only evict itself (rule 6). An evicted node comes back as a learner. Every
- * change begins a new epoch.
+ * A replica manages the partition if all replicas that rank before it are in
+ * worse health. That normally means just the leader. Any other replica may only
+ * evict itself. An evicted node comes back as a learner. Every change begins a
+ * new epoch.
  *
  * For example, the ring assigns a partition to A, B and C. Each line is a view:
  *
@@ -5789,9 +5826,10 @@ static void view_announce_changes(const struct view *old) {
 /* Promotions wait this long after a view, so that one view can include many. */
 #define PROMOTE_BATCH_MS 200
 
-/* An epoch must have been in its state for this long before we move an
- * unreachable replica to the back, or before we restore the ring's order. */
-#define DEMOTE_DELAY_MS    1000
+/* A partition must be stuck for this long before we replace its leader. */
+#define DEMOTE_DELAY_MS 1000
+
+/* A partition must be active for this long before we apply the ring's order. */
 #define REBALANCE_DELAY_MS 500
 
 /* After a forced removal, a node without data waits for one that has some. */
@@ -5819,17 +5857,16 @@ static bool partition_can_rebalance(const struct partition *partition) {
            node->now > partition->state_since + REBALANCE_DELAY_MS;
 }
 
-/* Step 1. Add the learners that have caught up. Return true if there is any
- * such learner, even one that we could not add. The caller must then begin a
- * new epoch, because commits wait for that learner until this one ends (rule
- * 5). */
+/* Step 1. Add the learners that have caught up. Return true if the epoch must
+ * end. It must end even if a caught-up learner cannot be added, because commits
+ * would otherwise wait for that learner forever (rule 5). */
 static bool plan_promotions(const struct partition *partition,
                             struct replica_set *next) {
     const struct leader *leader = &partition->leader;
     bool has_candidates = false;
 
     /* Rule 9: promote less than a quorum. */
-    unsigned max_count = partition->replicas->count + cluster_majority() - 1;
+    unsigned max_count = partition->replicas->count + cluster_quorum() - 1;
 
     if (node->now <= node->planner.promote_after)
         return false;
@@ -5877,7 +5914,7 @@ static void plan_evictions(struct partition *partition,
     unsigned forced_count = 0;
 
     /* If the whole cluster has lost power, a replica that is still booting may
-     * be only one that has the latest writes. Give it some time. */
+     * be the only one that has the latest writes. Give it some time. */
     if (!partition->has_been_active &&
         node->now < node->member_since + BOOT_GRACE_MS)
         return;
@@ -5898,7 +5935,7 @@ static void plan_evictions(struct partition *partition,
     }
     /* Rule 6: only an operator can override the quorum. */
     assert(next->count + forced_count >=
-           min(candidates.count, cluster_majority()));
+           min(candidates.count, cluster_quorum()));
 }
 
 /* Return true if an unreachable replica that we cannot evict should move to the
@@ -5960,9 +5997,9 @@ static void plan_order(const struct partition *partition,
     }
 }
 
-/* Step 4. Drop the replicas that are no longer needed. Step 3 has put those
- * that the ring assigns in front, so they are all in place if the last replica
- * that we would keep is one of them. */
+/* Step 4. Cut the set down to the size that the ring assigns. Step 3 has sorted
+ * assigned replicas before others. So if the last replica that we would keep is
+ * not assigned, a replacement is still missing, and we wait. */
 static void plan_surplus_removal(const struct partition *partition,
                                  struct replica_set *next) {
     unsigned wanted = node->ring.replica_count;
@@ -5978,7 +6015,7 @@ static void plan_surplus_removal(const struct partition *partition,
 /* Take over a partition whose replicas have all been force-removed. A node that
  * has an outdated copy of the log does so at once. Failing that, the preferred
  * leader starts with an empty log a little later. */
-static void plan_orphan_takeover(const struct partition *partition,
+static void plan_forced_takeover(const struct partition *partition,
                                  struct replica_set *next) {
     for (unsigned rank = 0; rank < next->count; rank++) {
         unsigned slot = next->slots[rank];
@@ -6003,7 +6040,7 @@ static void plan_replica_set(struct partition *partition,
     const struct replica_set *current = partition->replicas;
 
     if (!partition_is_replica(partition)) {
-        plan_orphan_takeover(partition, next);
+        plan_forced_takeover(partition, next);
         return;
     }
     /* We could not join a new epoch yet, so there is no point in starting
@@ -6098,7 +6135,7 @@ static bool plan_join(struct view *next) {
                   NODES_MAX);
     next->members[my_slot] = node->self;
 
-    /* Rule 8: a process never takes part in an epoch that began before it. */
+    /* Rule 8: every partition of which we are a replica gets a new epoch. */
     for (unsigned i = 0; i < next->cluster.partition_count; i++)
         if (replica_set_contains(&next->replica_sets[i], my_slot))
             next->replica_sets[i].epoch = next->number;
@@ -6257,9 +6294,9 @@ static void peer_reset(unsigned slot, const struct view *old) {
         if (node->loop.conns[i]->remote.slot == slot)
             conn_close(node->loop.conns[i]);
 
-    /* Rule 4. The previous process may still be using its lease to serve reads,
-     * unless it has exited or knew that it was not a replica of any
-     * partition. */
+    /* Rule 4. The previous process may still be using its lease to serve reads.
+     * We can rule that out if it has exited, or if it had adopted a view that
+     * gave it no partitions. */
     bool knew_it_was_idle = old != NULL && peer->view_number >= old->number &&
                             !view_has_replicas_on(old, slot);
     if (!peer->has_exited && !knew_it_was_idle)
@@ -6632,7 +6669,8 @@ static void etcd_finish_call(struct etcd *etcd, struct slice response) {
     view_adopt(view, etcd->view_revision);
 }
 
-/* Return true if this is a complete HTTP response with status 200. */
+/* Return true if this is an HTTP response with status 200. A transaction's JSON
+ * ends in "]}", so any other ending means that the connection broke early. */
 static bool etcd_response_is_ok(struct slice response) {
     if (response.len <= strlen("HTTP/1.0 200"))
         return false;
@@ -6663,7 +6701,7 @@ static bool etcd_call_has_expired(const struct etcd *etcd) {
 
 /* Plan the next view, and propose it or poll as needed. This runs on every
  * tick. */
-static void etcd_step(struct etcd *etcd) {
+static void view_step(struct etcd *etcd) {
     if (etcd->is_calling && etcd_call_has_expired(etcd))
         etcd_fail_call(etcd, ETCD_TIMEOUT);
     if (etcd->is_calling)
@@ -6986,7 +7024,7 @@ static bool
 partition_is_transferring_leadership(const struct partition *partition) {
     const struct etcd *etcd = &node->etcd;
 
-    if (!etcd->is_calling || etcd->is_down)
+    if (!etcd->is_calling || !etcd->is_swap || etcd->is_down)
         return false;
     if (node->runtime >= etcd->call_started_runtime + TRANSFER_PAUSE_MS)
         return false;
@@ -7001,10 +7039,9 @@ partition_is_transferring_leadership(const struct partition *partition) {
  * that exists for the whole time is thus listed exactly once, whatever else is
  * written meanwhile.
  *
- * A page links to the next one only if there are more keys. To find that out,
- * we look one key ahead: for a page of N keys, we ask for N + 1 lines. The last
- * line is sent empty, and the cursor stays at its key, so that the next page
- * starts there. */
+ * A page links to the next one only if there are more keys. So for a page of N
+ * keys, we ask for N + 1 lines. If there is an extra key, the leader sends an
+ * empty line in its place and does not advance the cursor past it. */
 
 /* Respond with the keys that have a prefix, one per line. Stop at the end of
  * the partition, when there are enough, or after about a millisecond. */
@@ -7101,8 +7138,8 @@ static bool bulk_must_wait(const struct partition *partition) {
 
     /* Bulk requests and catch-up share a link. Each sends only while the link's
      * queue is below some limit, so the one with the higher limit would starve
-     * the other. They therefore take turns: every BULK_PHASE_MS, the limit for
-     * bulk requests switches between above and below that for catch-up. */
+     * the other. They therefore take turns. For one phase, bulk requests have
+     * the higher limit, and for the next phase, catch-up has. */
     bool has_priority = node->now / BULK_PHASE_MS % 2 == 1;
     size_t queue_max =
         has_priority ? BACKLOG_WINDOW + RECORD_MAX : BACKLOG_WINDOW / 2;
@@ -7224,10 +7261,10 @@ static bool request_is_invalidated(const struct partition *partition,
     case REQUEST_EVALUATED:
         return request->outcome.log_generation != partition->log.generation;
     case REQUEST_APPENDED:
-        /* We must not acknowledge a record that has been truncated. It is
-         * enough to compare versions, because this runs in every iteration and
-         * the log cannot grow again without another round trip to the
-         * leader. */
+        /* We must not acknowledge a record that has been truncated. After a
+         * truncation, the log stays shorter until another handshake has
+         * completed. That takes more than one iteration, so this check cannot
+         * miss it. */
         return !partition_is_replica(partition) ||
                partition->log.last_version < request->outcome.version;
     case REQUEST_FORWARDED:
@@ -7766,10 +7803,8 @@ static bool orphans_remove(struct orphan_list *list, uint64_t upload_id) {
 }
 
 /* The first chunk of an upload creates an orphan, and each further one moves it
- * to the end of the list.
- *
- * Earlier versions of this program could append a chunk twice, even after its
- * manifest. So chunk 0 starts a new upload only if there is no chunk 1 yet. */
+ * to the end of the list. A log from OLD_DISK_FORMAT may repeat chunk 0 of a
+ * finished value. We recognize that because chunk 1 already exists. */
 static void orphans_apply_chunk(struct log *log, const struct record *chunk) {
     uint64_t upload_id = chunk_upload_id(chunk);
     bool is_new =
@@ -7794,8 +7829,8 @@ static void orphans_apply_replacement(struct log *log,
     buf_free(&buffer);
 }
 
-/* A DROP record has the key of chunk 0, for which it acts as a tombstone. That
- * leaves the other chunks for us to remove. */
+/* Remove all chunks of an upload. Chunk 0 is already gone, because a DROP
+ * record has that chunk's key and is indexed like a tombstone. */
 static void orphans_apply_drop(struct log *log, uint64_t upload_id) {
     orphans_remove(&log->orphans, upload_id);
     for (uint64_t number = 1;; number++) {
@@ -7846,7 +7881,7 @@ static void leader_drop_orphans(struct partition *partition) {
 
 /* Return true if a client's next request on its partition concerns a chunk. An
  * upload that has no more data to store is ready for its manifest. */
-static bool transfer_is_at_chunk(const struct client *client) {
+static bool client_is_at_chunk(const struct client *client) {
     if (client->upload_id == 0)
         return false;
     return client->state == CLIENT_DOWNLOAD || client->body_bytes > 0;
@@ -7854,27 +7889,27 @@ static bool transfer_is_at_chunk(const struct client *client) {
 
 /* Build the key of the chunk that a client is at in `storage`, and return
  * it. */
-static struct slice transfer_chunk_key(const struct client *client,
-                                       uint8_t storage[CHUNK_KEY_SIZE]) {
+static struct slice client_chunk_key(const struct client *client,
+                                     uint8_t storage[CHUNK_KEY_SIZE]) {
     return chunk_key(client->upload_id, client->value_offset / CHUNK_SIZE,
                      storage);
 }
 
 /* Redirect a request for a client's key to the current chunk of its value, if
  * the value is large. Start an upload if the body does not fit in one chunk. */
-static void transfer_prepare_request(struct client *client,
-                                     struct request *request) {
+static void large_value_prepare_request(struct client *client,
+                                        struct request *request) {
     uint8_t storage[CHUNK_KEY_SIZE];
 
     if (request->kind == REQUEST_WRITE && !client->is_body_complete &&
         client->upload_id == 0)
         client->upload_id = random_id();
-    if (!transfer_is_at_chunk(client))
+    if (!client_is_at_chunk(client))
         return;
     request->is_chunk = true;
     request->is_bulk = true;
     request->hash =
-        index_hash(request->partition_id, transfer_chunk_key(client, storage));
+        index_hash(request->partition_id, client_chunk_key(client, storage));
 }
 
 /* Encode the next write of an upload, which is a chunk or the manifest. A chunk
@@ -7884,9 +7919,9 @@ static void upload_encode_write(struct buf *out, const struct client *client,
                                 struct write_payload payload) {
     uint8_t key[CHUNK_KEY_SIZE], manifest[MANIFEST_SIZE];
 
-    if (transfer_is_at_chunk(client)) {
+    if (client_is_at_chunk(client)) {
         struct record chunk = {.kind = RECORD_CHUNK,
-                               .key = transfer_chunk_key(client, key),
+                               .key = client_chunk_key(client, key),
                                .value = payload.record.value};
 
         payload = (struct write_payload){.record = chunk};
@@ -8144,7 +8179,8 @@ static void render_replicas(struct buf *out, struct slice key) {
     buf_add_text(out, "]\n");
 }
 
-static unsigned partition_count_reachable(const struct partition *partition) {
+static unsigned
+partition_reachable_replicas(const struct partition *partition) {
     unsigned count = 0;
 
     for (unsigned rank = 0; rank < partition->replicas->count; rank++)
@@ -8170,7 +8206,7 @@ static void render_cluster_gauges(struct buf *out) {
             unreachable++;
     for (unsigned i = 0; is_member && i < node->partition_count; i++) {
         const struct partition *partition = &node->partitions[i];
-        unsigned reachable = partition_count_reachable(partition);
+        unsigned reachable = partition_reachable_replicas(partition);
         bool is_inactive =
             partition_is_replica(partition) && !partition_is_active(partition);
 
@@ -8308,7 +8344,7 @@ static bool node_is_isolated(void) {
     for (unsigned i = 0; i < node->partition_count; i++) {
         const struct partition *partition = &node->partitions[i];
 
-        if (2 * partition_count_reachable(partition) >
+        if (2 * partition_reachable_replicas(partition) >
             partition->replicas->count)
             return false;
     }
@@ -8507,8 +8543,8 @@ static enum error route_request(struct client *client) {
  * grow without bound.
  */
 
-/* A request waits this long for us to join. Since it is checked only once a
- * second, this leaves a margin below REQUEST_TIMEOUT_MS. */
+/* How long a request waits for this node to join. We notice the timeout up to a
+ * second late, and must still respond within REQUEST_TIMEOUT_MS. */
 #define STARTUP_HOLD_MS 3500
 
 #define LIST_PAGE_MS 1000 /* After this long, a page ends early. */
@@ -8578,7 +8614,7 @@ static void client_start_key_request(struct conn *conn) {
         .is_bulk = client->body_bytes > BULK_MIN_BYTES,
         .origin = conn};
 
-    transfer_prepare_request(client, &request);
+    large_value_prepare_request(client, &request);
     if (slice_equals(client->http.query, "stale"))
         read_stale(&request);
     else
@@ -8729,7 +8765,7 @@ static void client_handle_result(struct conn *conn,
         response_finish_error(conn, result->status, result->body);
     } else if (client->state == CLIENT_LISTING) {
         listing_add_result(&client->listing, result);
-    } else if (transfer_is_at_chunk(client)) {
+    } else if (client_is_at_chunk(client)) {
         upload_handle_chunk_stored(conn);
     } else if (http_is_read(&client->http) && result->status == 200) {
         respond_value(conn, result->body);
@@ -8761,10 +8797,12 @@ static void respond_replicas(struct conn *conn) {
     buf_free(&body);
 }
 
+/* The decoded key of such a request is the part of its path after /_nodes/. */
 static void respond_decommission(struct conn *conn) {
     const struct http *http = &conn->client.http;
     struct slice name =
-        slice_skip(buf_slice(&conn->client.key), strlen("delete/"));
+        slice_skip(buf_slice(&conn->client.key),
+                   strlen(DECOMMISSION_PATH) - strlen(REPLICAS_PATH));
     enum error error = ERR_BAD_SECRET;
 
     if (admin_is_authorized(http))
@@ -9317,14 +9355,15 @@ static bool host_resolves_to_loopback(const char *host, int resolve_flags) {
 }
 
 /* Return true if the flags show that other nodes could not connect to us. */
-static bool flags_make_node_unreachable(const struct flags *flags) {
+static bool flags_host_is_unusable(const struct flags *flags) {
     if (host_is_wildcard(flags->host))
         return true;
     if (node_is_standalone())
         return false;
 
-    /* A loopback address or "localhost" means that the operator wants a cluster
-     * on one machine. A hostname may resolve to loopback by accident. */
+    /* An operator who writes 127.0.0.1 or "localhost" wants a cluster on one
+     * machine. We do not assume that for other hostnames, because many systems
+     * resolve their own name to a loopback address. */
     int literal_only =
         strcmp(flags->host, "localhost") == 0 ? 0 : AI_NUMERICHOST;
 
@@ -9375,7 +9414,7 @@ static void flags_apply(struct flags *flags) {
         flags->listen = flags->host;
     if (flags->zone == NULL)
         flags->zone = flags->host;
-    if (flags_make_node_unreachable(flags))
+    if (flags_host_is_unusable(flags))
         exit_with(EXIT_NO_RESTART,
                   "other nodes could not reach this node at -host %s; set "
                   "-host to this machine's external address, and -listen if it "
@@ -9686,7 +9725,8 @@ static void salvage_install(const struct log *log, struct log *copy) {
     printf("%s: rewritten; the original is now %s\n", log->name, bad_name);
 }
 
-/* Replace an open log with a copy of what can be used. */
+/* Replace an open log with a copy of what can be used. A replicated log is
+ * unusable without its header, because we would not know its horizon. */
 static void salvage_rewrite(const struct log *log, bool has_header) {
     struct log copy;
 
@@ -9697,7 +9737,7 @@ static void salvage_rewrite(const struct log *log, bool has_header) {
     else if (has_header)
         salvage_copy_prefix(log, &copy);
     else
-        salvage_report_gap(log, 0, log->size); /* Its horizon is unknown. */
+        salvage_report_gap(log, 0, log->size);
     if (!has_header)
         printf("%s: the header was corrupt, so records may be missing\n",
                log->name);
@@ -9708,7 +9748,7 @@ static void salvage_rewrite(const struct log *log, bool has_header) {
                VERSION_ARGS(log->synced_version));
     salvage_install(log, &copy);
     close(copy.fd);
-    log_reset_index(&copy);
+    log_forget_records(&copy);
 }
 
 /* Check one log, and repair it if necessary. Return true if it was repaired. */
@@ -9927,7 +9967,7 @@ static void workers_start(struct workers *workers) {
     socket_configure(workers->job_pipe[1]);
     fcntl(workers->job_pipe[0], F_SETFD, FD_CLOEXEC);
     fcntl(workers->result_pipe[1], F_SETFD, FD_CLOEXEC);
-    conn_create(workers->result_pipe[0], CONN_JOB_PIPE);
+    conn_create(workers->result_pipe[0], CONN_RESULT_PIPE);
     pthread_mutex_init(&workers->read_lock, NULL);
     for (int i = 0; i < WORKER_COUNT; i++)
         if (pthread_create(&thread, NULL, worker_main, NULL) != 0)
@@ -9993,10 +10033,10 @@ static void node_start(char **argv) {
  *   5. Advance the queued requests.
  *   6. Advance the clients, send all output, and free dead connections.
  *
- * Because output is sent only in step 6, everything that one iteration produces
- * for a node is batched into one send(). Work that grows with the load has a
- * time budget, which keeps heartbeats punctual unless a single disk operation
- * blocks.
+ * Because new output is sent only in step 6, everything that one iteration
+ * produces for a node is batched into one send(). Work that grows with the load
+ * has a time budget, which keeps heartbeats punctual unless a single disk
+ * operation blocks.
  */
 
 #define TICK_MS          20
@@ -10013,9 +10053,11 @@ static void node_start(char **argv) {
 #define COLD_AFTER_MS 1000
 #define COLD_POLL_MS  5
 
-/* When file descriptors or memory run out, we disconnect a client that has been
- * idle for this long, or whose buffers are at least this large. */
-#define DISPLACE_IDLE_MS    1000
+/* When we run out of file descriptors, a client that has been idle for this
+ * long gives way to a new one. */
+#define DISPLACE_IDLE_MS 1000
+
+/* When the clients' buffers exceed the budget, we disconnect large ones. */
 #define LARGE_BUFFERS_BYTES (64 * KIB)
 #define CLIENT_MEMORY_MAX   (256 * MIB)
 
@@ -10024,7 +10066,7 @@ static void node_start(char **argv) {
 #define HEADER_TIMEOUT_MS  10000
 #define CLIENT_TIMEOUT_MS  75000 /* Longer than a load balancer's. */
 #define LINGER_MS          2000  /* After our last response. */
-#define FULL_DISK_READY_MS 10000 /* For catching up with a full disk. */
+#define FULL_DISK_READY_MS 10000 /* A full node is ready after this. */
 #define STATS_HOLD_MS      60000
 
 /* These limits count from the signal to stop. Requests get the first two
@@ -10188,7 +10230,7 @@ static void conn_handle_events(struct conn *conn, short events) {
         listener_accept(conn, CONN_LINK_INBOUND,
                         node->loop.conn_limit + SPARE_LINKS);
         break;
-    case CONN_JOB_PIPE:
+    case CONN_RESULT_PIPE:
         jobs_collect();
         break;
     case CONN_CLIENT:
@@ -10465,11 +10507,11 @@ static void loop_housekeeping(struct loop *loop) {
         logs_start_syncs();
 
     /* A new node copies hundreds of logs, so we count them in a single line. */
-    if (node->stats.unlogged_resyncs > 0)
+    if (node->stats.unannounced_resyncs > 0)
         server_log("info",
                    "started a full resync from the leader: partitions=%u",
-                   node->stats.unlogged_resyncs);
-    node->stats.unlogged_resyncs = 0;
+                   node->stats.unannounced_resyncs);
+    node->stats.unannounced_resyncs = 0;
 }
 
 static void peers_tick(void) {
@@ -10528,7 +10570,7 @@ static void loop_tick(struct loop *loop) {
     if (node->self.peer_port == 0)
         node->self.peer_port =
             listener_open_or_exit(CONN_PEER_LISTENER, node->flags.peer_port);
-    etcd_step(&node->etcd);
+    view_step(&node->etcd);
     if (node->view == NULL)
         return;
     peers_tick();

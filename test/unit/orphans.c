@@ -40,7 +40,7 @@ static int partition_setup(void **state) {
 
 static int partition_teardown(void **state) {
     (void)state;
-    log_reset_index(the_log);
+    log_forget_records(the_log);
     buf_free(&node->read_buffer);
     return fclose(log_file);
 }
@@ -109,7 +109,7 @@ static void advance_clock(uint64_t ms) {
 
 /* Rebuild the index and the orphan list from the file, as after a restart. */
 static void recover(void) {
-    log_reset_index(the_log);
+    log_forget_records(the_log);
     assert_true(recovery_scan(the_log, UINT64_MAX));
 }
 
@@ -217,7 +217,7 @@ static void test_salvage_keeps_the_chunks_of_a_revived_value(void **state) {
     salvage_copy_readable(the_log, &copy);
     assert_int_equal(copy.index.chunk_count, CHUNKS_PER_VALUE);
     assert_null(copy.orphans.oldest);
-    log_reset_index(&copy);
+    log_forget_records(&copy);
     fclose(copy_file);
 }
 
