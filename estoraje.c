@@ -10688,6 +10688,10 @@ static void shutdown_close_listeners(struct loop *loop) {
 
         if (conn->kind == CONN_CLIENT_LISTENER) {
             listener_accept(conn, CONN_CLIENT, loop->conn_limit);
+
+            /* Stop listening now. A client that connected between here and the
+             * end of the next iteration would have its connection reset. */
+            shutdown(conn->fd, SHUT_RD);
             conn_close(conn);
         }
     }
