@@ -103,6 +103,11 @@ static void script_init(void) {
         sim.script = SCRIPT_POWER_CUT;
     else if (one_in(40))
         sim.script = SCRIPT_REPEATED_PAUSES;
+
+    /* A firewall is a fault too. It can keep a node that has booted from
+     * reaching its leader for several seconds. */
+    if (sim.script != SCRIPT_NONE)
+        sim.firewalled_host = HOST_COUNT;
 }
 
 /* Run the script, if there is one. The cluster must have converged. */
