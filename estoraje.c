@@ -6869,14 +6869,16 @@ static void read_evaluate(struct log *log, struct request *request) {
     outcome->status = entry != NULL ? 200 : 404;
     outcome->entry = entry != NULL ? *entry : (struct index_entry){0};
 
+    outcome->version = 0;
+    if (log->commit_version == log->last_version)
+        return;
+
     /* Normally we wait for the key's own record. If the key is absent, any
      * uncommitted record might be its tombstone, so we wait for the whole log.
-     * That is also our fallback when there is no time for a disk read. */
-    if (log->commit_version == log->last_version)
-        outcome->version = 0;
-    else if (entry != NULL && can_read_disk)
+     * We do the same if we cannot read the record's version right now. */
+    if (entry != NULL && can_read_disk)
         outcome->version = log_read_version(log, entry);
-    else
+    if (outcome->version == 0)
         outcome->version = log->last_version;
 }
 

@@ -84,12 +84,33 @@ static void test_unknown_identity_state_is_rejected(void **state) {
     buf_free(&text);
 }
 
+static void test_unreadable_record_is_not_taken_for_committed(void **state) {
+    static struct node local_node = {.partition_count = 1};
+    struct record record = {.version = 5, .key = slice_of("key")};
+    struct request request = {.kind = REQUEST_READ};
+    struct buf encoded = {0};
+    struct log log;
+
+    (void)state;
+    node = &local_node;
+    node->requests.sweep_started_at = now_ms();
+    log_init(&log, 0, "log"); /* It has no file, so every read fails. */
+    record_encode(&encoded, &record);
+    log_index_record(&log, &record);
+    request.hash = key_hash(record.key);
+    read_evaluate(&log, &request);
+    assert_int_equal(request.outcome.version, record.version);
+    log_forget_records(&log);
+    buf_free(&encoded);
+}
+
 int main(void) {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(test_unknown_member_status_is_rejected),
         cmocka_unit_test(test_malformed_result_does_not_repeat_a_write),
         cmocka_unit_test(test_reused_epoch_resets_the_partition),
         cmocka_unit_test(test_unknown_identity_state_is_rejected),
+        cmocka_unit_test(test_unreadable_record_is_not_taken_for_committed),
     };
 
     return cmocka_run_group_tests(tests, NULL, NULL);
