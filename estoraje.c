@@ -522,7 +522,7 @@ struct client {
     enum client_state state;
     bool has_pending_request; /* It is waiting for a struct request. */
     bool is_paused;           /* It resumes when its socket is writable. */
-    bool has_sent_eof;        /* It will send no more requests. */
+    bool has_input_ended;     /* It will send no more requests. */
     bool is_closing;          /* We have queued our last response. */
 
     /* The headers of the current request. */
@@ -531,7 +531,7 @@ struct client {
     struct buf headers;
     struct http http;
     enum route route;
-    struct buf key; /* Percent-decoded. */
+    struct buf key; /* The key or node name in the path, percent-decoded. */
 
     /* Its body, of which we hold at most CHUNK_SIZE bytes at a time. */
     size_t body_bytes;       /* Decoded, at the front of the input buffer. */
@@ -695,6 +695,14 @@ struct flags {
     bool add, salvage, debug, help, version;
 };
 
+/* What the data directory is used for, according to the file "node". */
+enum identity_state {
+    IDENTITY_NONE, /* That file does not exist yet. */
+    IDENTITY_NEW,  /* We are trying to join a cluster, and have no data. */
+    IDENTITY_STANDALONE, /* We have run without etcd. */
+    IDENTITY_JOINED /* We are in a cluster, and can never be standalone again. */
+};
+
 /* The file system that holds the data directory. */
 struct disk_state {
     int directory_fd;
@@ -817,8 +825,7 @@ struct node {
     /* Our identity, most of which is kept in the file "node". */
     struct member self;
     struct cluster cluster;
-    bool is_identity_saved;
-    bool has_joined_cluster; /* If so, we can never run standalone again. */
+    enum identity_state identity;
 
     /* The cluster. */
     struct view *view; /* NULL until we have adopted one. */
@@ -896,6 +903,13 @@ static bool node_is_stopping(void) {
 
 static bool node_is_standalone(void) {
     return node->etcd.server_count == 0;
+}
+
+/* Return true if the data directory has a file for every log, and may have
+ * data. */
+static bool node_has_logs(void) {
+    return node->identity == IDENTITY_STANDALONE ||
+           node->identity == IDENTITY_JOINED;
 }
 
 /* ---- Logging to stderr. */
@@ -1961,7 +1975,7 @@ static void log_forget_records(struct log *log) {
 
 /* Turn an open file whose first write has failed into an empty log again. */
 static void log_remove_torn_header(const struct log *log) {
-    off_t size = node->has_joined_cluster ? 0 : LOG_MAGIC_SIZE;
+    off_t size = node->identity == IDENTITY_JOINED ? 0 : LOG_MAGIC_SIZE;
 
     if (lseek(log->fd, 0, SEEK_END) > size && ftruncate(log->fd, size) != 0)
         server_log("warning", "cannot truncate %s: %s", log->name,
@@ -2027,7 +2041,7 @@ static void log_handle_write_error(struct log *log, int error) {
     /* In a cluster we give up on a faulty file, because we can get a new copy
      * from another replica. A standalone node can only keep trying. */
     bool is_temporary = is_out_of_space(error) || is_out_of_files(error);
-    if (node->has_joined_cluster && !is_temporary)
+    if (node->identity == IDENTITY_JOINED && !is_temporary)
         log->io_error = error;
 }
 
@@ -2442,11 +2456,11 @@ static bool log_open_existing(struct log *log) {
  * that the log has no records, and false if it means corruption. */
 static bool log_may_be_blank(const struct log *log) {
     /* Our first start was interrupted, so nothing has been stored yet. */
-    if (!node->is_identity_saved)
+    if (!node_has_logs())
         return true;
 
     /* A standalone node's files always have the magic bytes. */
-    if (!node->has_joined_cluster && node_is_standalone())
+    if (node_is_standalone() && node->identity != IDENTITY_JOINED)
         return false;
     if (lseek(log->fd, 0, SEEK_END) == 0)
         return true;
@@ -2464,7 +2478,7 @@ static void recovery_open(struct log *log) {
     struct log_header header;
 
     if (!log_open_existing(log)) {
-        if (!node->is_identity_saved)
+        if (!node_has_logs())
             return; /* This is our first start. */
         exit_with(EXIT_FAILURE, "%s/%s is missing; " SALVAGE_ADVICE, path,
                   log->name, path);
@@ -3081,7 +3095,7 @@ static bool is_transient_error(int error) {
 
 /* Make a socket or pipe non-blocking and close-on-exec, and turn off Nagle's
  * algorithm if it has one. */
-static void socket_configure(int fd) {
+static void fd_configure(int fd) {
     int enabled = 1;
 
     fcntl(fd, F_SETFL, O_NONBLOCK);
@@ -3111,7 +3125,7 @@ static struct conn *conn_create(int fd, enum conn_kind kind) {
     loop->conns = array_grow(loop->conns, index, sizeof *loop->conns);
     loop->polls = array_grow(loop->polls, index, sizeof *loop->polls);
     conn_place(conn, (struct pollfd){.fd = fd, .events = POLLIN}, index);
-    socket_configure(fd);
+    fd_configure(fd);
 
     /* With a large kernel buffer, a request on a link could be queued behind
      * megabytes of catch-up traffic. */
@@ -3708,24 +3722,24 @@ static void view_save(const struct view *view) {
         exit_cannot_write("view", error);
 }
 
-/* The last word of the identity in the file "node". */
-#define IDENTITY_NEW        "new" /* We have not adopted any view yet. */
-#define IDENTITY_STANDALONE "alone"
-#define IDENTITY_JOINED     "joined"
+static const char *const identity_words[] = {[IDENTITY_NEW] = "new",
+                                             [IDENTITY_STANDALONE] = "alone",
+                                             [IDENTITY_JOINED] = "joined"};
 
-/* Save the cluster's settings, our directory id and one of the words above. A
- * second line holds a checksum. */
-static void identity_save(const char *state) {
+/* Write the file "node", with the cluster's settings, our directory id and the
+ * state. A second line holds a checksum. */
+static void identity_save(enum identity_state state) {
     struct buf text = {0};
 
     cluster_format(&text, DISK_FORMAT, &node->cluster);
-    buf_printf(&text, "%" PRIx64 " %s\n", node->self.directory_id, state);
+    buf_printf(&text, "%" PRIx64 " %s\n", node->self.directory_id,
+               identity_words[state]);
     buf_printf(&text, "%" PRIx64 "\n", checksum(text.data, text.len, 0));
     int error = file_replace("node", buf_slice(&text), SYNCED);
     buf_free(&text);
     if (error != 0)
         exit_cannot_write("node", error);
-    node->is_identity_saved = true;
+    node->identity = state;
 }
 
 /* Create the file of an empty log, unless the file exists and has contents. */
@@ -3746,7 +3760,8 @@ static void log_create_file(const char *name, bool needs_magic) {
 /* Create all missing logs. They must be durable before the identity is saved,
  * because from then on a missing log is an error. */
 static void logs_create_files(void) {
-    bool needs_magic = !node->has_joined_cluster && node_is_standalone();
+    bool needs_magic =
+        node_is_standalone() && node->identity != IDENTITY_JOINED;
 
     for (unsigned i = 0; i < node->partition_count; i++)
         log_create_file(node->partitions[i].log.name, needs_magic);
@@ -6197,7 +6212,7 @@ static bool plan_next_view(void) {
     /* A node that has been in a cluster must never found another one. */
     if (view == NULL) {
         plan_first_view(next);
-        return !node->has_joined_cluster;
+        return node->identity != IDENTITY_JOINED;
     }
     memcpy(next, view, sizeof *next);
     next->number++;
@@ -6252,7 +6267,7 @@ static void exit_if_incompatible(const struct cluster *cluster) {
                   cluster->replication_factor, cluster->partition_count);
     if (cluster_equals(cluster, &node->cluster))
         return;
-    if (node->has_joined_cluster)
+    if (node->identity == IDENTITY_JOINED)
         exit_with(
             EXIT_FAILURE,
             "%s belongs to a different cluster than the one in etcd; check the "
@@ -6277,7 +6292,7 @@ static void exit_if_removed(bool was_member) {
             "the node at %s:%u was started with a copy of this directory and "
             "has replaced this node; use an empty -dataPath to join again",
             node->view->members[slot].host, node->view->members[slot].port);
-    if (slot == NO_SLOT && node->has_joined_cluster)
+    if (slot == NO_SLOT && node->identity == IDENTITY_JOINED)
         exit_with(EXIT_NO_RESTART,
                   "node %s was removed from the cluster; use an empty "
                   "-dataPath to join again",
@@ -6378,17 +6393,13 @@ static void partition_apply_view(struct partition *partition) {
         partition_unassign(partition);
 }
 
-/* Save our identity if this is our first view or our first time in a
- * cluster. */
+/* Record in the data directory that we have become a member, if that is new. */
 static void identity_update(void) {
-    bool is_first_join = !node->has_joined_cluster &&
-                         node->my_slot != NO_SLOT && !node_is_standalone();
+    enum identity_state state =
+        node_is_standalone() ? IDENTITY_STANDALONE : IDENTITY_JOINED;
 
-    if (is_first_join)
-        node->has_joined_cluster = true;
-    if (is_first_join || !node->is_identity_saved)
-        identity_save(node->has_joined_cluster ? IDENTITY_JOINED
-                                               : IDENTITY_STANDALONE);
+    if (node->my_slot != NO_SLOT && node->identity != state)
+        identity_save(state);
 }
 
 /* Return true if `view` should replace the current view. */
@@ -6415,7 +6426,7 @@ static void view_adopt(struct view *view, uint64_t etcd_revision) {
         node->cluster = view->cluster;
         conns_set_limit();
         partitions_create(node->cluster.partition_count);
-        if (!node->has_joined_cluster)
+        if (node->identity != IDENTITY_JOINED)
             logs_create_files();
     }
     node->view = view;
@@ -6721,7 +6732,7 @@ static void view_step(struct etcd *etcd) {
         }
     } else if (has_proposal) {
         /* Our directory id must be durable before any view mentions it. */
-        if (!node->is_identity_saved)
+        if (node->identity == IDENTITY_NONE)
             identity_save(IDENTITY_NEW);
         etcd_start_call(etcd, node->planner.proposal);
     } else if (is_poll_due) {
@@ -8500,29 +8511,41 @@ static enum error route_check_headers(const struct http *http) {
     return ERR_NONE;
 }
 
-/* Choose the route of a parsed request and validate the request. Decode its
- * key, or the query if it is a listing. */
+/* Return the part of the path that names a key or a node. */
+static struct slice route_argument(enum route route, struct slice path) {
+    if (route == ROUTE_DECOMMISSION)
+        return slice_skip(path, strlen(DECOMMISSION_PATH));
+    if (route == ROUTE_REPLICAS)
+        return slice_skip(path, strlen(REPLICAS_PATH));
+    return slice_skip(path, strlen("/"));
+}
+
+/* Choose the route of a parsed request, and validate the request. Decode the
+ * key or node name in its path, or the query if it is a listing. */
 static enum error route_request(struct client *client) {
     const struct http *http = &client->http;
+    enum route route = route_find(http);
+    enum error error = route_check_method(route, http);
 
-    client->route = route_find(http);
-    enum error error = route_check_method(client->route, http);
+    client->route = route;
     if (error != ERR_NONE)
         return error;
-    if (slice_equals(http->path, "/"))
+    if (route == ROUTE_LISTING)
         return listing_parse_query(&client->listing, http->query)
                    ? ERR_NONE
                    : ERR_BAD_LISTING;
-    if (client->route == ROUTE_PAGE && page_find(http->path) == NULL)
+    if (route == ROUTE_PAGE && page_find(http->path) == NULL)
         return ERR_UNKNOWN_PATH;
-    if (!route_accepts_query(client->route, http))
+    if (!route_accepts_query(route, http))
         return ERR_BAD_QUERY;
+    if (route == ROUTE_PAGE)
+        return ERR_NONE;
 
-    const char *prefix =
-        slice_starts_with(http->path, REPLICAS_PATH) ? REPLICAS_PATH : "/";
-    if (!percent_decode(&client->key, slice_skip(http->path, strlen(prefix)),
+    if (!percent_decode(&client->key, route_argument(route, http->path),
                         URL_PATH))
         return ERR_BAD_KEY;
+    if (route == ROUTE_DECOMMISSION)
+        return ERR_NONE;
     if (client->key.len == 0 || client->key.len > KEY_MAX)
         return ERR_BAD_KEY;
     return route_check_headers(http);
@@ -8799,12 +8822,9 @@ static void respond_replicas(struct conn *conn) {
     buf_free(&body);
 }
 
-/* The decoded key of such a request is the part of its path after /_nodes/. */
 static void respond_decommission(struct conn *conn) {
     const struct http *http = &conn->client.http;
-    struct slice name =
-        slice_skip(buf_slice(&conn->client.key),
-                   strlen(DECOMMISSION_PATH) - strlen(REPLICAS_PATH));
+    struct slice name = buf_slice(&conn->client.key);
     enum error error = ERR_BAD_SECRET;
 
     if (admin_is_authorized(http))
@@ -9344,7 +9364,7 @@ static bool host_is_wildcard(const char *host) {
 
 /* Return true if a host resolves to a loopback address. `resolve_flags` is
  * passed to endpoint_resolve(). */
-static bool host_resolves_to_loopback(const char *host, int resolve_flags) {
+static bool host_has_loopback_address(const char *host, int resolve_flags) {
     struct endpoint endpoint = {.port = 1};
     const struct sockaddr_in *ipv4 = (void *)&endpoint.address;
     const struct sockaddr_in6 *ipv6 = (void *)&endpoint.address;
@@ -9356,37 +9376,44 @@ static bool host_resolves_to_loopback(const char *host, int resolve_flags) {
     return ntohl(ipv4->sin_addr.s_addr) >> 24 == 127;
 }
 
-/* Return true if the flags show that other nodes could not connect to us. */
+static bool host_resolves_to_loopback(const char *host) {
+    return host_has_loopback_address(host, 0);
+}
+
+/* Return true for "localhost" and for numeric addresses such as 127.0.0.1. */
+static bool host_is_explicit_loopback(const char *host) {
+    return strcmp(host, "localhost") == 0 ||
+           host_has_loopback_address(host, AI_NUMERICHOST);
+}
+
+static bool flags_name_remote_founder(const struct flags *flags) {
+    if (flags->initial_cluster == NULL)
+        return false;
+    for (unsigned i = 0; i < node->etcd.server_count; i++)
+        if (!host_resolves_to_loopback(node->etcd.servers[i].endpoint.host))
+            return true;
+    return false;
+}
+
+/* Return true for the common mistakes that would keep other nodes from
+ * connecting to this one. */
 static bool flags_host_is_unusable(const struct flags *flags) {
+    /* A wildcard is not an address that anyone can connect to. */
     if (host_is_wildcard(flags->host))
         return true;
     if (node_is_standalone())
         return false;
 
-    /* An operator who writes 127.0.0.1 or "localhost" wants a cluster on one
-     * machine. We do not assume that for other hostnames, because many systems
-     * resolve their own name to a loopback address. */
-    int literal_only =
-        strcmp(flags->host, "localhost") == 0 ? 0 : AI_NUMERICHOST;
-
-    /* A wildcard means that nodes on other machines are expected, and they
-     * cannot use a loopback -host. */
+    /* -listen 0.0.0.0 suggests a container, where -host must be set as well. */
     if (host_is_wildcard(flags->listen))
-        return host_resolves_to_loopback(flags->host, literal_only);
-    if (!host_resolves_to_loopback(flags->listen, 0))
-        return false;
+        return host_is_explicit_loopback(flags->host);
 
-    /* We would listen on loopback only. If that comes from resolving a
-     * hostname, the operator probably did not intend it. Even if it is
-     * intended, it cannot work with a founder on another machine. */
-    if (!host_resolves_to_loopback(flags->listen, literal_only))
-        return true;
-    if (flags->initial_cluster == NULL)
-        return false;
-    for (unsigned i = 0; i < node->etcd.server_count; i++)
-        if (!host_resolves_to_loopback(node->etcd.servers[i].endpoint.host, 0))
-            return true;
-    return false;
+    /* Loopback is right for a cluster on one machine, and wrong otherwise. */
+    if (host_is_explicit_loopback(flags->listen))
+        return flags_name_remote_founder(flags);
+
+    /* Many systems resolve their own hostname to a loopback address. */
+    return host_resolves_to_loopback(flags->listen);
 }
 
 /* Check the flags against each other, and derive the node's settings from them.
@@ -9417,11 +9444,12 @@ static void flags_apply(struct flags *flags) {
     if (flags->zone == NULL)
         flags->zone = flags->host;
     if (flags_host_is_unusable(flags))
-        exit_with(EXIT_NO_RESTART,
-                  "other nodes could not reach this node at -host %s; set "
-                  "-host to this machine's external address, and -listen if it "
-                  "must bind a different one",
-                  flags->host);
+        exit_with(
+            EXIT_NO_RESTART,
+            "other nodes would not be able to reach this node at -host %s; set "
+            "-host to this machine's external address, and -listen if it "
+            "must bind a different one",
+            flags->host);
 
     bool is_ipv6 = strchr(flags->host, ':') != NULL;
     snprintf(self->name, sizeof self->name, "%s", flags->name);
@@ -9452,23 +9480,26 @@ static void flags_apply(struct flags *flags) {
 
 /* ---- Opening the directory. */
 
-/* Parse the text that identity_save() wrote, including its state word. Return
- * false if the text is corrupt. */
-static bool identity_parse(const char *text, unsigned *format, char state[8]) {
+/* Parse the text that identity_save() wrote, and store the cluster's settings
+ * and our directory id. Return IDENTITY_NONE if the text is corrupt. */
+static enum identity_state identity_parse(const char *text, unsigned *format) {
     const char *checksum_line = next_line(text);
     int len = cluster_parse(text, format, &node->cluster);
+    char word[8];
 
     if (len == 0 || checksum_line == NULL)
-        return false;
-    if (strtoull(checksum_line, NULL, 16) !=
-        checksum(text, (size_t)(checksum_line - text), 0))
-        return false;
-    if (sscanf(text + len, "%" SCNx64 " %7s", &node->self.directory_id,
-               state) != 2)
-        return false;
-    return strcmp(state, IDENTITY_NEW) == 0 ||
-           strcmp(state, IDENTITY_STANDALONE) == 0 ||
-           strcmp(state, IDENTITY_JOINED) == 0;
+        return IDENTITY_NONE;
+    size_t first_line_len = (size_t)(checksum_line - text);
+    if (strtoull(checksum_line, NULL, 16) != checksum(text, first_line_len, 0))
+        return IDENTITY_NONE;
+    if (sscanf(text + len, "%" SCNx64 " %7s", &node->self.directory_id, word) !=
+        2)
+        return IDENTITY_NONE;
+    for (enum identity_state state = IDENTITY_NEW; state <= IDENTITY_JOINED;
+         state++)
+        if (strcmp(word, identity_words[state]) == 0)
+            return state;
+    return IDENTITY_NONE;
 }
 
 /* Draw the settings for a new cluster. If one exists, its view overrides
@@ -9488,24 +9519,21 @@ static void cluster_generate(struct cluster *cluster,
 /* Load our identity from the file "node", or create one in a new directory.
  * Return the directory's disk format. */
 static unsigned identity_load(void) {
-    char text[512] = "", state[8] = "";
+    char text[512] = "";
     unsigned format = DISK_FORMAT;
 
     file_read_text("node", text, sizeof text);
-    bool is_valid = identity_parse(text, &format, state);
+    node->identity = identity_parse(text, &format);
     if (format != DISK_FORMAT && format != OLD_DISK_FORMAT)
         exit_other_format("node", format);
-    if (!is_valid) {
+    if (node->identity == IDENTITY_NONE) {
         if (text[0] != '\0' || access("view", F_OK) == 0)
             exit_with(EXIT_FAILURE,
                       "%s/node is missing or corrupt; restore it from a backup",
                       node->flags.data_path);
         node->self.directory_id = random_id();
     }
-    node->has_joined_cluster = strcmp(state, IDENTITY_JOINED) == 0;
-    node->is_identity_saved =
-        node->has_joined_cluster || strcmp(state, IDENTITY_STANDALONE) == 0;
-    if (!node->is_identity_saved)
+    if (!node_has_logs())
         cluster_generate(&node->cluster, &node->flags);
     return format;
 }
@@ -9535,7 +9563,7 @@ static void directory_open(const char *path) {
     /* An earlier process may have crashed before it synced its files' names. */
     fsync(node->disk.directory_fd);
     unsigned format = identity_load();
-    if (node->has_joined_cluster && node_is_standalone() &&
+    if (node->identity == IDENTITY_JOINED && node_is_standalone() &&
         !node->flags.salvage)
         exit_with(EXIT_FAILURE,
                   "%s belongs to a cluster; start this node with "
@@ -9544,17 +9572,16 @@ static void directory_open(const char *path) {
 
     /* A new node in a cluster has no logs, and learns the number of partitions
      * from its first view. */
-    if (node->is_identity_saved || node_is_standalone())
+    if (node_has_logs() || node_is_standalone())
         partitions_create(node->cluster.partition_count);
     else
         node->recovery.is_startup_done = true;
 
     /* The old format had no files for empty logs, and a single reserve file. */
-    if (format == OLD_DISK_FORMAT && node->is_identity_saved) {
+    if (format == OLD_DISK_FORMAT && node_has_logs()) {
         unlink("reserve");
         logs_create_files();
-        identity_save(node->has_joined_cluster ? IDENTITY_JOINED
-                                               : IDENTITY_STANDALONE);
+        identity_save(node->identity);
     }
     disk_check_space();
 }
@@ -9734,7 +9761,7 @@ static void salvage_rewrite(const struct log *log, bool has_header) {
 
     log_init(&copy, log->partition_id, "new");
     copy.compaction_horizon = log->compaction_horizon;
-    if (!node->has_joined_cluster)
+    if (node->identity != IDENTITY_JOINED)
         salvage_copy_readable(log, &copy);
     else if (has_header)
         salvage_copy_prefix(log, &copy);
@@ -9759,7 +9786,7 @@ static bool salvage_log(struct log *log) {
     bool is_intact = false;
 
     if (!log_open_existing(log)) {
-        log_create_file(log->name, !node->has_joined_cluster);
+        log_create_file(log->name, node->identity != IDENTITY_JOINED);
         printf("%s: missing; created an empty log\n", log->name);
         return true;
     }
@@ -9787,7 +9814,7 @@ static void directory_salvage(const char *path) {
 
     if (access(path, F_OK) == 0)
         directory_open(path);
-    if (!node->is_identity_saved)
+    if (!node_has_logs())
         exit_with(EXIT_FAILURE, "%s holds no data to salvage; check -dataPath",
                   path);
     for (unsigned i = 0; i < node->partition_count; i++)
@@ -9796,7 +9823,7 @@ static void directory_salvage(const char *path) {
     if (fsync(node->disk.directory_fd) != 0)
         exit_cannot_write(".", errno);
     printf("repaired %u of %u logs\n", repaired_count, node->partition_count);
-    if (repaired_count > 0 && node->has_joined_cluster)
+    if (repaired_count > 0 && node->identity == IDENTITY_JOINED)
         puts("the node will fetch the dropped records from other replicas; if "
              "there are none, they are lost");
 }
@@ -9966,7 +9993,7 @@ static void workers_start(struct workers *workers) {
 
     /* The workers' ends of the pipes block, and the event loop's ends do
      * not. */
-    socket_configure(workers->job_pipe[1]);
+    fd_configure(workers->job_pipe[1]);
     fcntl(workers->job_pipe[0], F_SETFD, FD_CLOEXEC);
     fcntl(workers->result_pipe[1], F_SETFD, FD_CLOEXEC);
     conn_create(workers->result_pipe[0], CONN_RESULT_PIPE);
@@ -10012,14 +10039,14 @@ static void node_start(char **argv) {
     directory_open(flags->data_path);
 
     /* Rule 8: our previous incarnation may have just granted a lease. */
-    if (node->has_joined_cluster)
+    if (node->identity == IDENTITY_JOINED)
         node->untracked_leases_until = now_ms() + LEASE_GRANT_MS;
     conns_set_limit();
     node->self.port = listener_open_or_exit(CONN_CLIENT_LISTENER, flags->port);
 
     /* Some clients resolve "localhost" to ::1, so we also try to listen
      * there. */
-    if (host_resolves_to_loopback(flags->listen, 0))
+    if (host_resolves_to_loopback(flags->listen))
         listener_open(CONN_CLIENT_LISTENER, "::1", &node->self.port);
     sidecar_ensure_running(&node->sidecar);
 }
@@ -10166,7 +10193,7 @@ static void client_read(struct conn *conn, short events) {
     if (events & (POLLHUP | POLLERR))
         conn_close(conn);
     else if (conn_receive(conn) != 0)
-        conn->client.has_sent_eof = true;
+        conn->client.has_input_ended = true;
 }
 
 /* Return true if a client has sent a request and is waiting for us. */
@@ -10337,7 +10364,8 @@ static bool client_wants_input(const struct conn *conn) {
     const struct client *client = &conn->client;
     size_t unsent = conn_unsent_bytes(conn);
 
-    if (client->has_sent_eof || client_is_waiting(client) || client->is_paused)
+    if (client->has_input_ended || client_is_waiting(client) ||
+        client->is_paused)
         return false;
     if (client->state != CLIENT_HEADERS && client->state != CLIENT_BODY)
         return false;
@@ -10375,7 +10403,7 @@ static void conn_finish_iteration(struct conn *conn) {
     }
     bool has_work =
         client_is_waiting(client) || client->is_paused || !is_flushed;
-    if (conn->is_dead || (client->has_sent_eof && !has_work))
+    if (conn->is_dead || (client->has_input_ended && !has_work))
         conn_free(conn);
     else
         node->loop.polls[conn->poll_index].events = conn_wanted_events(conn);

@@ -73,14 +73,15 @@ static void test_reused_epoch_resets_the_partition(void **state) {
 static void test_unknown_identity_state_is_rejected(void **state) {
     static struct node local_node;
     struct buf text = {0};
-    char word[8];
+
     unsigned format;
 
     (void)state;
     node = &local_node;
     buf_printf(&text, "estoraje 2 1 2 3 3 1 a unknown\n");
     buf_printf(&text, "%" PRIx64 "\n", checksum(text.data, text.len, 0));
-    assert_false(identity_parse((const char *)text.data, &format, word));
+    assert_int_equal(identity_parse((const char *)text.data, &format),
+                     IDENTITY_NONE);
     buf_free(&text);
 }
 
