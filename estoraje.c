@@ -97,8 +97,8 @@
 #define PEER_PROTOCOL   1
 #define DISK_FORMAT     3
 
-/* We also open directories in this format. Their logs already have today's
- * format, but a log without records has no file. */
+/* A directory in this format is upgraded when we open it. Its log files need no
+ * change, but we must create the files of empty logs. */
 #define OLD_DISK_FORMAT 2
 
 #define KIB ((size_t)1 << 10)
@@ -155,6 +155,14 @@
  *   epoch        A period during which a partition keeps the same replica set.
  *   version      A record's position in its log, like Raft's (term, index). The
  *                high 32 bits are the epoch and the low 32 bits are a counter.
+ *
+ * Each log has several notable versions:
+ *
+ *   last_version         Its newest record.
+ *   synced_version       Records up to here are on this node's disk.
+ *   commit_version       Records up to here are in every replica's log.
+ *   durable_version      Records up to here are on every replica's disk.
+ *   compaction_horizon   Up to here, overwritten records have been removed.
  *
  * Fields that end in _at, _since, _after or _until are now_ms() timestamps, and
  * those that end in _runtime are readings of node->runtime.
@@ -227,8 +235,8 @@ struct index {
     uint64_t live_bytes;  /* The total size of the indexed records. */
 };
 
-/* A point in a log file. All records from `offset` on are newer than `version`,
- * and no record before `offset` is. */
+/* A boundary between two records in a log file: the version of the record
+ * before it, and the offset of the record after it. */
 struct log_position {
     uint64_t version, offset;
 };
@@ -577,9 +585,8 @@ struct conn {
     bool is_dead; /* It will be freed at the end of this iteration. */
     uint64_t last_io_at;
 
-    /* When the pending input began to arrive, or when we last sent
-     * something. */
-    uint64_t exchange_started_at;
+    /* The start of the timeout for a request's headers. */
+    uint64_t input_awaited_since;
 
     uint64_t last_received_runtime;
     struct buf in, out;
@@ -857,8 +864,8 @@ struct node {
     struct loop loop;
     struct stats stats;
 
-    /* These buffers are reused to save allocations. A function whose result
-     * points into a buffer always receives that buffer as an argument. */
+    /* These buffers are reused to save allocations. They are passed as
+     * arguments wherever their contents outlive the call. */
     struct buf read_buffer;  /* For records read from a log. */
     struct buf write_buffer; /* For the record of a client's write. */
     uint8_t receive_buffer[READ_SIZE];
@@ -1416,9 +1423,9 @@ static void error_format(char message[MESSAGE_TEXT_MAX], enum error error,
  *
  * Every partition has a file on every node, so a missing file is always an
  * error. The header is written together with the first record. Until then, the
- * file is empty, so that discarding a log needs no disk space. A standalone
- * node never discards a log, and starts each file with LOG_MAGIC instead. It
- * can then tell if a file has been emptied by accident.
+ * file is empty, so that discarding a log needs no disk space. On a standalone
+ * node, which never discards a log, the file contains LOG_MAGIC from the start.
+ * An empty file there can only be the result of an accident.
  */
 
 #define LOG_MAGIC          "estoraj3" /* The digit is a format version. */
@@ -2349,8 +2356,9 @@ static void log_finish_sync(struct log *log, const struct job *job) {
     if (!log->is_name_unsynced)
         log->synced_version = job->last_version;
 
-    /* The header reaches the disk with the next sync. It may thus understate
-     * what is durable, but it never overstates it. */
+    /* We assume that a disk writes the header's sector atomically. The new
+     * header reaches the disk with the next sync. It may thus understate what
+     * is durable, but it never overstates it. */
     log_write_header(log);
 }
 
@@ -2452,8 +2460,8 @@ static bool log_open_existing(struct log *log) {
     return log->fd >= 0;
 }
 
-/* A file has no header, not even the magic bytes. Return true if that means
- * that the log has no records, and false if it means corruption. */
+/* Return true if a file that begins with zeros, or is empty, can be treated as
+ * a log without records. Otherwise it is corrupt. */
 static bool log_may_be_blank(const struct log *log) {
     /* Our first start was interrupted, so nothing has been stored yet. */
     if (!node_has_logs())
@@ -2524,8 +2532,9 @@ static void recovery_truncate(struct log *log) {
 static void recovery_handle_bad_record(struct log *log, struct scan *scan) {
     bool is_torn_write = log->last_version >= log->synced_version;
 
-    /* Corruption is fatal only at startup. Later scans happen during a
-     * handshake, after which the leader sends us whatever we drop here. */
+    /* Corruption is fatal only at startup. We scan a log again only after the
+     * leader has had us truncate it, and it will resend whatever we drop
+     * here. */
     if (!is_torn_write && !node->recovery.is_startup_done)
         exit_corrupt_log(log, log->size);
     server_log("warning",
@@ -3159,7 +3168,7 @@ static int conn_receive(struct conn *conn) {
         conn->in.len += (size_t)received;
         return 0;
     }
-    conn->exchange_started_at = node->now;
+    conn->input_awaited_since = node->now;
     buf_shrink(&conn->in);
     buf_add(&conn->in, space, (size_t)received);
     return 0;
@@ -3176,7 +3185,7 @@ static void conn_flush(struct conn *conn) {
         return;
     conn->is_established = true;
     conn->last_io_at = node->now;
-    conn->exchange_started_at = node->now;
+    conn->input_awaited_since = node->now;
     conn->out.consumed += (size_t)sent;
     buf_shrink(&conn->out);
 }
@@ -3287,8 +3296,8 @@ enum {
     REPLY_SYNC_OVERDUE = 1 << 3
 };
 
-/* To build a message, initialize its type and then assign the arguments. That
- * way, the unused arguments are certain to be zero. */
+/* To build a message, initialize only its type, and then assign the arguments.
+ * An initializer for one member of the union might not zero the rest of it. */
 struct message {
     enum message_type type;
     unsigned protocol; /* Set only in a message that was received. */
@@ -3781,8 +3790,9 @@ static void logs_create_files(void) {
  * Health. Every node sends heartbeats every 200 ms, and judges each peer to be
  * in one of three conditions:
  *
- *   FAILED   It has not replied for a second, or its port rejects connections,
- *            which means that its process has exited. We call it unreachable.
+ *   FAILED   For a second, it has not replied or its data link has been idle.
+ *            Or its port rejects connections, which means that its process has
+ *            exited. We call such a peer unreachable.
  *   SLOW     It reports a sync that is overdue, or it is on probation
  *            because it has stalled several times recently.
  *   GOOD     Neither of the above.
@@ -3818,7 +3828,7 @@ static void logs_create_files(void) {
 #define RECONNECT_MS          40
 #define DATA_LINK_FALLBACK_MS 1000
 
-/* A rejected peer is logged again only after this long without a rejection. */
+/* Rejections that are less than this far apart share one log line. */
 #define REJECTION_QUIET_MS 75000
 
 /* ---- Failure detection. */
@@ -3872,9 +3882,9 @@ static void peer_note_reply(struct peer *peer) {
     if (data_link != NULL && data_link->is_established)
         heard_runtime = data_link->last_received_runtime;
 
-    /* If that delivery is not recent, we learn nothing new from the reply. The
-     * time that we record then advances in one step when the link resumes, so
-     * the stall is counted once. */
+    /* Ignore a delivery that is not recent. Suppose that the link stops at 0 ms
+     * and resumes at 1400 ms. We want to see one gap of 1400 ms, so that the
+     * peer gets one penalty instead of two. */
     if (node->runtime > heard_runtime + HEARTBEAT_MS)
         return;
     if (heard_runtime > peer->last_heard_runtime + STALL_MS)
@@ -3935,7 +3945,8 @@ static void peer_announce_health(unsigned slot) {
         else
             server_log("warning", "node %s is unreachable: %s", name,
                        peer->has_exited ? "its port is closed"
-                                        : "no heartbeat reply for a second");
+                                        : "no heartbeat reply, or none on the "
+                                          "data link, for a second");
         break;
     case HEALTH_SLOW:
         server_log(
@@ -4054,9 +4065,9 @@ static void peer_offer_view(struct conn *link, uint64_t peer_view_number) {
     buf_free(&text);
 }
 
-/* Send a heartbeat on every link. Data links get one so that we notice when an
- * idle link dies. Inbound links get one because a firewall may keep us from
- * opening our own. */
+/* Send a heartbeat on every link. On a data link, this shows whether the link
+ * still works. We use inbound links too, because behind a firewall they may be
+ * the only links that we have. */
 static void heartbeats_send(void) {
     for (unsigned i = 0; i < node->loop.conn_count; i++) {
         struct conn *conn = node->loop.conns[i];
@@ -4101,7 +4112,7 @@ static void handle_heartbeat_reply(struct conn *link,
 
     peer_note_reply(peer);
 
-    /* Replies are frequent, so an overdue sync soon means probation. */
+    /* Each such reply adds a penalty, so probation follows within a second. */
     if (report.is_sync_overdue)
         peer_penalize(peer);
     if (message->reply.flags & REPLY_GRANTS_LEASE) {
@@ -4323,11 +4334,11 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *      harmless: the lease has expired, or its holder has exited or knows of
  *      the new epoch. Any other holder may still be serving reads.
  *   5. Once a learner has caught up, commits wait for it too. Otherwise it
- *      could fall behind again just as a view makes it a replica. It must also
- *      keep its log until the epoch ends.
+ *      could fall behind again just as a view makes it a replica. Nor may it
+ *      discard its log, since that view may already be on its way.
  *   6. A replica is evicted only if a quorum of the other replicas is healthier
  *      than it is. The leader makes this decision, or the next replica if the
- *      leader is the one in trouble.
+ *      leader is the one in trouble. A replica may also evict itself.
  *   7. Compaction removes old records, up to a version that we call its
  *      horizon. A follower whose log ends before the horizon might miss a
  *      tombstone, so it discards its log and copies all of the leader's. That
@@ -4336,13 +4347,13 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *      the node may have lost records that it acknowledged. It has also
  *      forgotten its leases, so it waits as if it had just granted one.
  *   9. A view promotes less than a quorum of learners, and a leader accepts
- *      learners only if its own log is verified. This keeps new replicas from
- *      taking over without the consent of an old one.
+ *      learners only if its log is verified, as defined below. Together, these
+ *      limits keep a set of new replicas from bypassing the old ones.
  *
- * A verified log is one that is known to have every committed record. A node
- * knows this once it has been a replica in an active epoch. A leader also knows
- * it once every replica has sent FETCH and none of them was ahead. The node
- * forgets it when it restarts or leaves the replica set.
+ * A log is verified when we know that it has every committed record. There are
+ * two ways to know. Either the node has been a replica in an active epoch, or
+ * it is the leader and every replica has sent a FETCH that is not ahead of its
+ * log. A log stays verified until the node restarts or leaves the replica set.
  *
  * EXAMPLE: THE LEADER IS ISOLATED
  *
@@ -4395,9 +4406,10 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *   4. A log is verified, or an epoch activated, only after all replicas have
  *      been compared (rule 1). The winning log is at least as up to date as
  *      B's, so it ends at R or at a later record.
- *   5. The leader that wrote that last record had R, either because it wrote R
- *      or because its epoch was active. Logs are copied from the leader without
- *      gaps, so the winning log has R.
+ *   5. Consider the leader that wrote the winning log's last record. If it led
+ *      R's epoch, it had R. If it led a later epoch, it had R by induction.
+ *      Logs are copied from the leader without gaps, so the winning log has R
+ *      too.
  *
  * WHY READS ARE NEVER STALE
  *
@@ -4411,12 +4423,16 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *      So no old replica has joined a later epoch (rules 4 and 8).
  *   3. The view that ends E promotes less than a quorum (rule 9), and a replica
  *      set keeps a quorum (rule 6). So the new set contains an old replica.
- *   4. That stays true in all later views, because no more learners can be
- *      accepted. An old leader would have to join the epoch first. A new leader
- *      would have to verify its log, which takes a FETCH from the old replica.
+ *   4. As long as that old replica has not joined, no leader can accept another
+ *      learner. If it is the leader, it accepts no FETCH. If a new replica is
+ *      the leader, it cannot verify its log without the old replica's FETCH. So
+ *      every later replica set contains an old replica as well.
  *   5. An epoch becomes active only when all of its replicas have joined it. So
  *      no epoch after E is active, and no write has been committed in one.
  *
+ * A replica set can be smaller than a quorum if the cluster has too few nodes
+ * or a replication factor of one. Only the leader of an active epoch shrinks a
+ * set that far, and it stays in the set itself, so both arguments still hold.
  *
  * WHAT IS DELIBERATELY NOT HANDLED
  *
@@ -4445,7 +4461,8 @@ static bool handle_hello(struct conn *link, const struct message *message) {
 #define HANDSHAKE_BUDGET_MS 200  /* Time for handshakes in one iteration. */
 #define LINK_QUEUE_MAX      (4 * MIB) /* Bytes queued on a link at any time. */
 
-/* A link is congested if this much is queued and it has moved recently. */
+/* A link with this much queued counts as congested. If it has not moved any
+ * data for CONGESTED_IDLE_MS, it counts as stuck instead. */
 #define CONGESTED_BYTES   (2 * CHUNK_SIZE)
 #define CONGESTED_IDLE_MS 1000
 
@@ -4666,8 +4683,7 @@ static bool follower_store_record(struct partition *partition,
     bool is_learner = !partition_is_replica(partition);
     bool was_empty = partition->log.last_version == 0;
 
-    /* Nothing waits for a learner, so it must leave the disk's reserve
-     * alone. */
+    /* The disk's reserve is for partitions in which we are a replica. */
     if (is_learner && !disk_has_whole_reserve())
         return false;
     if (log_append(&partition->log, record) != 0)
@@ -4782,8 +4798,9 @@ static uint64_t leader_durable_version(const struct partition *partition) {
             !node->peers[progress->slot].report.is_sync_overdue)
             version = min(version, progress->synced_version);
     }
-    /* Our own log counts too, unless we are the only replica. In that case the
-     * only compaction is ours, and it syncs its own copy. */
+    /* A follower that compacts relies on our disk, so our log counts too.
+     * Without followers, we need not sync a file that we are about to
+     * replace. */
     if (partition->replicas->count > 1 &&
         !node->peers[node->my_slot].report.is_sync_overdue)
         version = min(version, partition->log.synced_version);
@@ -4808,7 +4825,8 @@ static void leader_announce_commit(struct partition *partition) {
 }
 
 /* Rules 1, 2 and 5. Assert that every replica, and every learner that may be
- * promoted, has acknowledged `version`. */
+ * promoted, has acknowledged `version`. This avoids the helpers above on
+ * purpose, so that it can catch a mistake in them. */
 static void leader_assert_replicated(const struct partition *partition,
                                      uint64_t version) {
     const struct leader *leader = &partition->leader;
@@ -4950,6 +4968,7 @@ partition_most_up_to_date_replica(const struct partition *partition) {
     for (unsigned i = 0; i < leader->follower_count; i++) {
         const struct progress *progress = &leader->followers[i];
 
+        /* We stream to a replica only after finding that it is not ahead. */
         if (progress->is_learner || progress->state == PROGRESS_STREAMING)
             continue;
         if (progress->state == PROGRESS_IDLE)
@@ -5023,8 +5042,8 @@ static bool leader_can_accept_fetch(struct partition *partition, unsigned slot,
         return partition->leader.follower_count < FOLLOWERS_MAX;
 
     /* Rule 5. A FETCH for an earlier version means that the follower is about
-     * to discard a broken log. A follower that has caught up must not do that,
-     * because a view that relies on its log may already be in etcd. */
+     * to discard a broken log. We do not allow that once it has caught up,
+     * because we may already have proposed a view that promotes it. */
     bool has_regressed = message->fetch.last_version < progress->match_version;
     return !(progress->is_caught_up && has_regressed);
 }
@@ -5038,7 +5057,8 @@ static void handle_fetch(struct conn *link, const struct message *message) {
     if (!leader_can_accept_fetch(partition, slot, message)) {
         struct message retry = partition_message(partition, MESSAGE_RETRY);
 
-        retry.epoch = message->epoch; /* The sender would ignore any other. */
+        /* Our epoch may differ, and the sender accepts only its own. */
+        retry.epoch = message->epoch;
         message_send(link, &retry);
         return;
     }
@@ -5062,9 +5082,9 @@ static void handle_fetch(struct conn *link, const struct message *message) {
     partition_schedule(partition);
 }
 
-/* Answer a FETCH with TRUNCATE. We name our newest record that is not newer
- * than the follower's last one, and will send everything that comes after
- * it. */
+/* Answer a FETCH with TRUNCATE. If we have the follower's last record, we name
+ * that one. Otherwise we name our closest earlier record. We will then send
+ * everything that comes after it. */
 static void leader_start_stream(struct partition *partition,
                                 struct progress *progress) {
     struct log *log = &partition->log;
@@ -5173,8 +5193,8 @@ static void leader_accept_partial_copy(struct partition *partition) {
         leader_append_deletion(partition, RECORD_TOMBSTONE, empty_slice);
 }
 
-/* Send a follower that is behind its next few records from disk. We queue only
- * a little at a time, because requests share the link. */
+/* If a follower is behind, read its next few records from disk and send them.
+ * We queue only a little at a time, because requests share the link. */
 static void leader_send_backlog(struct partition *partition,
                                 struct progress *progress) {
     struct log *log = &partition->log;
@@ -5212,10 +5232,10 @@ static bool leader_expects_ack(const struct partition *partition,
 /* Bring the followers up to date and commit what they have.
  *
  * Replicas get our log only once we know that it is the most up to date. If it
- * is not, the next view changes the leader. Learners are served regardless,
- * since we accepted them only with a verified log. That matters if a replica is
- * gone for good and never sends FETCH. A learner must then restore the quorum
- * before we can evict that replica. */
+ * is not, the next view changes the leader. Learners get our log in any case,
+ * since we accepted them only after verifying it. Suppose that one of two
+ * replicas is gone for good. We cannot evict it without a quorum, so the only
+ * way forward is to promote a learner. */
 static void leader_step(struct partition *partition) {
     struct leader *leader = &partition->leader;
     bool has_best_log =
@@ -5408,8 +5428,8 @@ static void partition_forget_link(struct partition *partition,
  * log. So the leader does not compact while a follower is behind, and step 4
  * waits for the other replicas to sync. Without that wait, a power failure
  * could put all of them behind our horizon and leave our log as the only copy.
- * The one exception is a replica whose sync is overdue, which we do not wait
- * for.
+ * These precautions give way if they would let a disk fill up; see
+ * partition_can_compact() and leader_durable_version().
  */
 
 #define COMPACT_EAGER_MIN_BYTES (4 * KIB) /* For an idle log or a full disk. */
@@ -5425,9 +5445,9 @@ static bool disk_is_nearly_full(void) {
            disk->free_bytes < 2 * disk->headroom_bytes + NEARLY_FULL_MARGIN;
 }
 
-/* Return true if compacting now would not force a follower into a full resync.
- * We do sacrifice a learner's progress if our disk or the learner's is running
- * out of space. A slow learner could otherwise block compaction for hours. */
+/* Return true if the followers allow us to compact now. We normally wait until
+ * all of them have been sent the whole log. If disk space is short, we do not
+ * wait for a learner, which then has to start its copy over. */
 static bool partition_can_compact(const struct partition *partition) {
     const struct leader *leader = &partition->leader;
 
@@ -5818,10 +5838,10 @@ static void view_announce_changes(const struct view *old) {
  *   3. Sort the replicas, which determines the leader.
  *   4. Drop surplus replicas, once those that the ring assigns are in place.
  *
- * A replica manages the partition if all replicas that rank before it are in
- * worse health. That normally means just the leader. Any other replica may only
- * evict itself. An evicted node comes back as a learner. Every change begins a
- * new epoch.
+ * One replica manages each partition. That is the leader, unless the others
+ * find it unhealthy, in which case the first healthier replica steps in. Any
+ * other replica may only evict itself. An evicted node comes back as a learner.
+ * Every change begins a new epoch.
  *
  * For example, the ring assigns a partition to A, B and C. Each line is a view:
  *
@@ -5847,7 +5867,8 @@ static void view_announce_changes(const struct view *old) {
 /* A partition must be active for this long before we apply the ring's order. */
 #define REBALANCE_DELAY_MS 500
 
-/* After a forced removal, a node without data waits for one that has some. */
+/* If ?force has removed all replicas of a partition, we wait this long for a
+ * node with an old copy of the log before we start with an empty one. */
 #define TAKEOVER_DELAY_MS 2000
 
 #define COUNTER_LIMIT    (UINT32_MAX / 2) /* Records before a new epoch. */
@@ -5872,25 +5893,32 @@ static bool partition_can_rebalance(const struct partition *partition) {
            node->now > partition->state_since + REBALANCE_DELAY_MS;
 }
 
-/* Step 1. Add the learners that have caught up. Return true if the epoch must
- * end. It must end even if a caught-up learner cannot be added, because commits
- * would otherwise wait for that learner forever (rule 5). */
-static bool plan_promotions(const struct partition *partition,
+/* Return true if commits are waiting for a learner that has caught up (rule 5).
+ * The epoch must then end, whether or not we are able to promote that
+ * learner. */
+static bool partition_has_caught_up_learner(const struct partition *partition) {
+    const struct leader *leader = &partition->leader;
+
+    for (unsigned i = 0; i < leader->follower_count; i++)
+        if (leader->followers[i].is_learner &&
+            leader->followers[i].is_caught_up)
+            return true;
+    return false;
+}
+
+/* Step 1. Add the learners that have caught up. */
+static void plan_promotions(const struct partition *partition,
                             struct replica_set *next) {
     const struct leader *leader = &partition->leader;
-    bool has_candidates = false;
 
     /* Rule 9: promote less than a quorum. */
     unsigned max_count = partition->replicas->count + cluster_quorum() - 1;
 
-    if (node->now <= node->planner.promote_after)
-        return false;
     for (unsigned i = 0; i < leader->follower_count; i++) {
         const struct progress *progress = &leader->followers[i];
 
         if (!progress->is_learner || !progress->is_caught_up)
             continue;
-        has_candidates = true;
 
         /* A learner that has disconnected may have restarted and lost
          * records. */
@@ -5900,7 +5928,6 @@ static bool plan_promotions(const struct partition *partition,
             next->count < max_count)
             next->slots[next->count++] = (uint8_t)progress->slot;
     }
-    return has_candidates;
 }
 
 /* Return true if a failed replica is to be evicted without a quorum, because an
@@ -6012,13 +6039,14 @@ static void plan_order(const struct partition *partition,
     }
 }
 
-/* Step 4. Cut the set down to the size that the ring assigns. Step 3 has sorted
- * assigned replicas before others. So if the last replica that we would keep is
- * not assigned, a replacement is still missing, and we wait. */
+/* Step 4. Cut the set down to the size that the ring assigns. Step 3 has put
+ * the assigned replicas first. We wait until there are enough of them. */
 static void plan_surplus_removal(const struct partition *partition,
                                  struct replica_set *next) {
     unsigned wanted = node->ring.replica_count;
 
+    /* We must stay the leader. Our log is verified, so the smaller set is
+     * safe. */
     if (!partition_can_rebalance(partition) || next->slots[0] != node->my_slot)
         return;
     if (wanted == 0 || next->count <= wanted)
@@ -6063,7 +6091,10 @@ static void plan_replica_set(struct partition *partition,
     if (node->now < node->untracked_leases_until)
         return;
 
-    bool has_caught_up_learners = plan_promotions(partition, next);
+    bool is_promotion_due = node->now > node->planner.promote_after &&
+                            partition_has_caught_up_learner(partition);
+    if (is_promotion_due)
+        plan_promotions(partition, next);
     plan_evictions(partition, next);
     if (partition_is_managed_here(partition))
         plan_order(partition, next);
@@ -6075,7 +6106,7 @@ static void plan_replica_set(struct partition *partition,
     bool is_counter_high = partition->log.last_version > version_limit;
     bool has_changed =
         !replica_set_equals(next, current->slots, current->count);
-    if (has_changed || has_caught_up_learners || is_counter_high)
+    if (has_changed || is_promotion_due || is_counter_high)
         next->epoch = node->planner.proposal->number;
 }
 
@@ -7011,8 +7042,8 @@ static void write_execute(struct partition *partition, struct request *request,
     else
         outcome->status = record->kind == RECORD_TOMBSTONE ? 404 : 201;
 
-    /* A chunk can arrive twice, even after its manifest. Appending it again
-     * could make a finished value look like an abandoned upload. */
+    /* A chunk is sent again if its first attempt seems to have failed. If we
+     * already have it, we only wait for its commit. */
     if (request->is_chunk && entry != NULL) {
         outcome->version = log->last_version;
         return;
@@ -7149,10 +7180,9 @@ static bool bulk_must_wait(const struct partition *partition) {
     const struct leader *leader = &partition->leader;
     unsigned forwarded_count = 0;
 
-    /* Bulk requests and catch-up share a link. Each sends only while the link's
-     * queue is below some limit, so the one with the higher limit would starve
-     * the other. They therefore take turns. For one phase, bulk requests have
-     * the higher limit, and for the next phase, catch-up has. */
+    /* Catch-up sends while less than BACKLOG_WINDOW is queued on a link. If our
+     * limit were always higher, bulk requests would starve catch-up, and if it
+     * were always lower, catch-up would starve them. So we alternate. */
     bool has_priority = node->now / BULK_PHASE_MS % 2 == 1;
     size_t queue_max =
         has_priority ? BACKLOG_WINDOW + RECORD_MAX : BACKLOG_WINDOW / 2;
@@ -7182,9 +7212,8 @@ static bool request_belongs_here(const struct partition *partition,
     if (!partition_is_replica(partition))
         return false;
 
-    /* Another replica may have an intact record, or a lease that we lack. While
-     * the epoch is not active, however, no replica can do better than we
-     * can. */
+    /* If our log is corrupt or we lack a lease, another replica may be able to
+     * serve the read. If the epoch is not active yet, we just wait for it. */
     bool is_impaired =
         partition->log.is_corrupt ||
         (partition_is_active(partition) && !partition_can_serve(partition));
@@ -7392,7 +7421,7 @@ static void request_step(struct request *request) {
         }
         request->state = REQUEST_NEW;
         if (is_from_peer)
-            can_dispatch = false;
+            can_dispatch = false; /* Its body is gone. */
     }
     if (request->state == REQUEST_NEW && can_dispatch)
         request_dispatch(partition, request);
@@ -7816,8 +7845,8 @@ static bool orphans_remove(struct orphan_list *list, uint64_t upload_id) {
 }
 
 /* The first chunk of an upload creates an orphan, and each further one moves it
- * to the end of the list. A log from OLD_DISK_FORMAT may repeat chunk 0 of a
- * finished value. We recognize that because chunk 1 already exists. */
+ * to the end of the list. Chunk 0 is not the start of an upload if chunk 1
+ * exists; such duplicates occur in logs from OLD_DISK_FORMAT. */
 static void orphans_apply_chunk(struct log *log, const struct record *chunk) {
     uint64_t upload_id = chunk_upload_id(chunk);
     bool is_new =
@@ -7892,8 +7921,8 @@ static void leader_drop_orphans(struct partition *partition) {
 
 /* ---- Uploading and downloading, on the node that the client talks to. */
 
-/* Return true if a client's next request on its partition concerns a chunk. An
- * upload that has no more data to store is ready for its manifest. */
+/* Return true if a client's next step is to read or write a chunk. It is false
+ * at the end of an upload, when the manifest comes next. */
 static bool client_is_at_chunk(const struct client *client) {
     if (client->upload_id == 0)
         return false;
@@ -8352,7 +8381,8 @@ static unsigned node_find_missing_replica(void) {
     return NO_SLOT;
 }
 
-/* Return true if we cannot reach a majority of any partition's replicas. */
+/* Return true if, in every partition, at least half of the replicas are
+ * unreachable. */
 static bool node_is_isolated(void) {
     for (unsigned i = 0; i < node->partition_count; i++) {
         const struct partition *partition = &node->partitions[i];
@@ -8568,8 +8598,8 @@ static enum error route_request(struct client *client) {
  * grow without bound.
  */
 
-/* How long a request waits for this node to join. We notice the timeout up to a
- * second late, and must still respond within REQUEST_TIMEOUT_MS. */
+/* How long a request waits for this node to join. It is checked once a second,
+ * so the wait can last 4.5 s, which is within REQUEST_TIMEOUT_MS. */
 #define STARTUP_HOLD_MS 3500
 
 #define LIST_PAGE_MS 1000 /* After this long, a page ends early. */
@@ -9742,7 +9772,7 @@ static void salvage_install(const struct log *log, struct log *copy) {
     if (error != 0 || fsync(copy->fd) != 0)
         exit_cannot_write(copy->name, error != 0 ? error : errno);
 
-    /* With a link, the log never goes missing, even if we crash here. */
+    /* We use a hard link, so that the log is not missing if we crash here. */
     snprintf(bad_name, sizeof bad_name, "%03u.bad", log->partition_id);
     if (link(log->name, bad_name) != 0)
         exit_with(EXIT_FAILURE,
@@ -10086,7 +10116,8 @@ static void node_start(char **argv) {
  * long gives way to a new one. */
 #define DISPLACE_IDLE_MS 1000
 
-/* When the clients' buffers exceed the budget, we disconnect large ones. */
+/* The budget for all clients' buffers. When it is exceeded, we disconnect
+ * clients that hold at least LARGE_BUFFERS_BYTES. */
 #define LARGE_BUFFERS_BYTES (64 * KIB)
 #define CLIENT_MEMORY_MAX   (256 * MIB)
 
@@ -10095,7 +10126,7 @@ static void node_start(char **argv) {
 #define HEADER_TIMEOUT_MS  10000
 #define CLIENT_TIMEOUT_MS  75000 /* Longer than a load balancer's. */
 #define LINGER_MS          2000  /* After our last response. */
-#define FULL_DISK_READY_MS 10000 /* A full node is ready after this. */
+#define FULL_DISK_READY_MS 10000 /* See node_announce_ready(). */
 #define STATS_HOLD_MS      60000
 
 /* These limits count from the signal to stop. Requests get the first two
@@ -10459,7 +10490,7 @@ static void client_check_timeouts(struct conn *conn) {
                           buf_pending(&conn->in) > 0 && was_flushed &&
                           !conn->is_scheduled;
     if (awaits_headers &&
-        node->now > conn->exchange_started_at + HEADER_TIMEOUT_MS)
+        node->now > conn->input_awaited_since + HEADER_TIMEOUT_MS)
         conn_close(conn);
 }
 
