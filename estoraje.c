@@ -707,7 +707,7 @@ enum identity_state {
     IDENTITY_NONE, /* That file does not exist yet. */
     IDENTITY_NEW,  /* We are trying to join a cluster, and have no data. */
     IDENTITY_STANDALONE, /* We have run without etcd. */
-    IDENTITY_JOINED /* We are in a cluster, and can never be standalone again. */
+    IDENTITY_JOINED /* We are in a cluster, and cannot be standalone again. */
 };
 
 /* The file system that holds the data directory. */

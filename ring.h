@@ -61,7 +61,7 @@ unsigned ring_partition(uint64_t hash, unsigned partition_count);
  * - Two replicas of a partition are in the same zone only if every zone
  *   already has a replica of that partition.
  * - No node leads more partitions than the average plus 5%, rounded up.
- * - The same bound holds for the partitions that a node stores, unless the
+ * - No node stores more replicas than the average plus 5% either, unless the
  *   zones differ in size or there are very few partitions.
  * - When a node is added, it takes over partitions from the other nodes, and
  *   few partitions move between the other nodes.
