@@ -4807,7 +4807,7 @@ static uint64_t leader_durable_version(const struct partition *partition) {
     return version;
 }
 
-/* Send COMMIT to the replicas. Learners serve no reads and do not need it. */
+/* Send COMMIT to the followers. Learners need it too, in order to compact. */
 static void leader_announce_commit(struct partition *partition) {
     struct leader *leader = &partition->leader;
     struct message message = partition_message(partition, MESSAGE_COMMIT);
@@ -4818,7 +4818,7 @@ static void leader_announce_commit(struct partition *partition) {
     for (unsigned i = 0; i < leader->follower_count; i++) {
         const struct progress *progress = &leader->followers[i];
 
-        if (progress->state == PROGRESS_STREAMING && !progress->is_learner)
+        if (progress->state == PROGRESS_STREAMING)
             message_send(progress->link, &message);
     }
     leader->is_commit_announced = true;
@@ -4866,20 +4866,26 @@ static void leader_advance_commit(struct partition *partition) {
         leader_announce_commit(partition);
 }
 
-/* Record the leader's commit version. The first COMMIT of an epoch also tells
- * us that the epoch is active. */
+/* Record the leader's commit version. The first COMMIT of an epoch also tells a
+ * replica that the epoch is active. */
 static void handle_commit(struct partition *partition,
                           const struct message *message) {
+    struct log *log = &partition->log;
+
     if (partition->follower.state != FOLLOWER_STREAMING)
         return; /* It was sent before our latest FETCH arrived. */
-    if (!partition_is_replica(partition))
-        return; /* A correct leader never sends COMMIT to a learner. */
+    partition->durable_version = message->commit.durable_version;
+    partition_request_sync(partition, message->commit.sync_request_version);
+
+    /* A learner may be far behind, and notes only what it has. */
+    if (!partition_is_replica(partition)) {
+        log->commit_version = min(message->commit.version, log->last_version);
+        return;
+    }
     if (!partition_is_active(partition))
         partition_set_state(partition, PARTITION_ACTIVE);
     partition->is_log_verified = true;
-    partition->log.commit_version = message->commit.version;
-    partition->durable_version = message->commit.durable_version;
-    partition_request_sync(partition, message->commit.sync_request_version);
+    log->commit_version = message->commit.version;
 }
 
 /* Step 5 and rule 3. Return true if this node may respond from its own log. The
@@ -5451,6 +5457,13 @@ static bool disk_is_nearly_full(void) {
 static bool partition_can_compact(const struct partition *partition) {
     const struct leader *leader = &partition->leader;
 
+    /* A slow node can stay a learner for a long time, so learners compact too.
+     * They need to have received COMMIT, and to be past the leader's
+     * horizon. */
+    if (!partition_is_replica(partition))
+        return partition->follower.state == FOLLOWER_STREAMING &&
+               partition->durable_version > 0 &&
+               !log_is_partial_copy(&partition->log);
     if (!partition_is_leader(partition))
         return partition_is_active(partition);
     for (unsigned i = 0; i < leader->follower_count; i++) {
