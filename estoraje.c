@@ -5173,6 +5173,13 @@ static void handle_truncate(struct partition *partition,
 
     assert(!partition_is_leader(partition));
 
+    /* If RETRY crosses a FETCH, we can get two answers. Obeying the second one
+     * could remove records that we have already acknowledged. */
+    if (follower->state != FOLLOWER_HANDSHAKE) {
+        follower_restart(follower, follower->next_fetch_at);
+        return;
+    }
+
     /* The handshake is complete only if our log already ends where the leader
      * expects. Otherwise we shorten it, if necessary, and send FETCH again. */
     if (logs_match)
