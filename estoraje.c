@@ -6033,6 +6033,13 @@ static bool replica_precedes(const struct partition *partition, unsigned a,
 
         if (a_declines != b_declines)
             return b_declines;
+
+        /* If both decline, we step aside only if this very log is corrupt. */
+        if (a_declines && partition->log.is_corrupt &&
+            (a == node->my_slot || b == node->my_slot))
+            return b == node->my_slot;
+        if (a_declines)
+            return precedes_now;
         return ring_rank(partition->id, a) < ring_rank(partition->id, b);
     }
 
