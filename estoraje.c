@@ -3149,12 +3149,14 @@ static struct conn *conn_create(int fd, enum conn_kind kind) {
 /* Append the available input, if any, to conn->in. Return 0, or EOF if the
  * other side has finished sending, or an errno. */
 static int conn_receive(struct conn *conn) {
-    /* Most requests are small, so the first read goes into a shared buffer. A
-     * connection gets a large buffer only while a message is incomplete. */
-    bool is_continuation = buf_pending(&conn->in) > 0;
-    size_t size = is_continuation ? BULK_RECEIVE_SIZE : READ_SIZE;
+    /* Most requests are small, so we read into a shared buffer and copy what
+     * has arrived. Only a large message is read straight into its own
+     * buffer. */
+    size_t pending = buf_pending(&conn->in);
+    bool is_bulk = pending >= READ_SIZE;
+    size_t size = is_bulk ? BULK_RECEIVE_SIZE : READ_SIZE;
     uint8_t *space =
-        is_continuation ? buf_reserve(&conn->in, size) : node->receive_buffer;
+        is_bulk ? buf_reserve(&conn->in, size) : node->receive_buffer;
     ssize_t received = recv(conn->fd, space, size, 0);
 
     if (received == 0)
@@ -3164,12 +3166,14 @@ static int conn_receive(struct conn *conn) {
 
     conn->last_io_at = node->now;
     conn->last_received_runtime = node->runtime;
-    if (is_continuation) {
+    if (is_bulk) {
         conn->in.len += (size_t)received;
         return 0;
     }
-    conn->input_awaited_since = node->now;
-    buf_shrink(&conn->in);
+    if (pending == 0) {
+        conn->input_awaited_since = node->now;
+        buf_shrink(&conn->in);
+    }
     buf_add(&conn->in, space, (size_t)received);
     return 0;
 }
@@ -10143,10 +10147,8 @@ static void node_start(char **argv) {
  * long gives way to a new one. */
 #define DISPLACE_IDLE_MS 1000
 
-/* The budget for all clients' buffers. When it is exceeded, we disconnect
- * clients that hold at least LARGE_BUFFERS_BYTES. */
-#define LARGE_BUFFERS_BYTES (64 * KIB)
-#define CLIENT_MEMORY_MAX   (256 * MIB)
+/* The budget for all clients' buffers together. */
+#define CLIENT_MEMORY_MAX (256 * MIB)
 
 #define LINK_TIMEOUT_MS    2000 /* TCP would keep trying for minutes. */
 #define RESOLVE_AGAIN_MS   2000 /* An unreachable peer may have moved. */
@@ -10546,7 +10548,8 @@ static size_t client_buffer_bytes(const struct conn *conn) {
 }
 
 /* Keep the clients' buffers within CLIENT_MEMORY_MAX in total. We disconnect
- * clients that hold large buffers, starting with the longest stalled. */
+ * clients that hold more than an idle client does, starting with the one that
+ * has been stalled the longest. */
 static void clients_limit_memory(struct loop *loop) {
     for (;;) {
         struct conn *victim = NULL;
@@ -10557,7 +10560,7 @@ static void clients_limit_memory(struct loop *loop) {
             size_t bytes = client_buffer_bytes(conn);
 
             total_bytes += bytes;
-            if (bytes >= LARGE_BUFFERS_BYTES &&
+            if (bytes > 2 * IDLE_BUFFER_MAX &&
                 (victim == NULL || conn->last_io_at < victim->last_io_at))
                 victim = conn;
         }
