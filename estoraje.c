@@ -1562,6 +1562,48 @@ static void disk_check_space(void) {
         disk->reserve_count++;
 }
 
+/* ---- Replacing a file. */
+
+enum durability { UNSYNCED, SYNCED };
+
+/* Fill a new file and rename it. Return 0 or an errno. */
+static int file_install(int fd, const char *temporary_name, const char *name,
+                        struct slice contents, enum durability durability) {
+    int error = contents.len > 0
+                    ? file_write_at(fd, contents.data, contents.len, 0)
+                    : 0;
+
+    if (error != 0)
+        return error;
+    if (durability == SYNCED && fsync(fd) != 0)
+        return errno;
+    if (rename(temporary_name, name) != 0)
+        return errno;
+    if (durability == SYNCED && fsync(node->disk.directory_fd) != 0)
+        return errno;
+    return 0;
+}
+
+/* Atomically replace a file with a small one. Return 0 or an errno. */
+static int file_replace(const char *name, struct slice contents,
+                        enum durability durability) {
+    char temporary_name[32];
+    int error;
+
+    snprintf(temporary_name, sizeof temporary_name, "%s.tmp", name);
+    do {
+        int fd = open(temporary_name, O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC,
+                      0600);
+
+        error = fd < 0 ? errno
+                       : file_install(fd, temporary_name, name, contents,
+                                      durability);
+        if (fd >= 0)
+            close(fd);
+    } while (is_out_of_space(error) && disk_release_reserve(0));
+    return error;
+}
+
 /* ---- Records. */
 
 static bool record_is_deletion(const struct record *record) {
@@ -2460,6 +2502,16 @@ static bool log_open_existing(struct log *log) {
     return log->fd >= 0;
 }
 
+/* Keep a log's file as NNN.bad, before it is replaced. Return false on failure,
+ * for example if that name is taken. We use a hard link, so that the log is not
+ * missing if we crash before we have replaced it. */
+static bool log_keep_as_bad(const struct log *log) {
+    char name[16];
+
+    snprintf(name, sizeof name, "%03u.bad", log->partition_id);
+    return link(log->name, name) == 0;
+}
+
 /* Return true if a file that begins with zeros, or is empty, can be treated as
  * a log without records. Otherwise it is corrupt. */
 static bool log_may_be_blank(const struct log *log) {
@@ -2509,9 +2561,17 @@ static void recovery_open(struct log *log) {
         break;
     }
     if (lseek(log->fd, 0, SEEK_END) > LOG_MAGIC_SIZE) {
-        server_log("warning", "truncating a torn write: file=%s offset=0",
-                   log->name);
-        log_remove_torn_header(log);
+        bool is_kept =
+            node->identity == IDENTITY_JOINED && log_keep_as_bad(log);
+
+        server_log("warning",
+                   "discarding a log without a header, probably a torn write: "
+                   "file=%s kept_as_bad=%s",
+                   log->name, is_kept ? "yes" : "no");
+        if (is_kept)
+            file_replace(log->name, empty_slice, UNSYNCED);
+        else
+            log_remove_torn_header(log);
     }
     close(log->fd);
     log->fd = -1;
@@ -3674,46 +3734,6 @@ static struct view *view_parse(struct slice text) {
 }
 
 /* ---- Saving the view and our identity. */
-
-enum durability { UNSYNCED, SYNCED };
-
-/* Fill a new file and rename it. Return 0 or an errno. */
-static int file_install(int fd, const char *temporary_name, const char *name,
-                        struct slice contents, enum durability durability) {
-    int error = contents.len > 0
-                    ? file_write_at(fd, contents.data, contents.len, 0)
-                    : 0;
-
-    if (error != 0)
-        return error;
-    if (durability == SYNCED && fsync(fd) != 0)
-        return errno;
-    if (rename(temporary_name, name) != 0)
-        return errno;
-    if (durability == SYNCED && fsync(node->disk.directory_fd) != 0)
-        return errno;
-    return 0;
-}
-
-/* Atomically replace a file with a small one. Return 0 or an errno. */
-static int file_replace(const char *name, struct slice contents,
-                        enum durability durability) {
-    char temporary_name[32];
-    int error;
-
-    snprintf(temporary_name, sizeof temporary_name, "%s.tmp", name);
-    do {
-        int fd = open(temporary_name, O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC,
-                      0600);
-
-        error = fd < 0 ? errno
-                       : file_install(fd, temporary_name, name, contents,
-                                      durability);
-        if (fd >= 0)
-            close(fd);
-    } while (is_out_of_space(error) && disk_release_reserve(0));
-    return error;
-}
 
 static void NORETURN exit_cannot_write(const char *name, int error) {
     exit_with(EXIT_FAILURE, "cannot write %s/%s: %s", node->flags.data_path,
@@ -5154,9 +5174,15 @@ static void follower_start_resync(struct partition *partition,
                                   uint64_t leader_horizon) {
     const struct log *log = &partition->log;
 
+    /* If the leader has never compacted and still lacks all of our records, it
+     * may have lost its log. Ours could then be the last copy. */
+    bool is_suspicious = leader_horizon == 0 && log->last_version > 0 &&
+                         !learner_log_is_broken(partition);
+    if (is_suspicious)
+        log_keep_as_bad(log);
     if (log->last_version > 0)
         server_log(
-            "info",
+            "warning",
             "partition %u needs a full resync because %s: "
             "last_version=" VERSION_FORMAT " leader_horizon=" VERSION_FORMAT,
             partition->id, log_resync_reason(log),
@@ -9528,7 +9554,7 @@ static void flags_apply(struct flags *flags) {
  * The data directory contains these files:
  *
  *   NNN.log    the log of partition NNN; NNN.new while it is being compacted
- *   NNN.bad    a corrupt log that -salvage has replaced
+ *   NNN.bad    a replaced log that may still be of use to the operator
  *   node       this node's identity
  *   view       a copy of the latest view
  *   reserve.N  disk space that is set aside for deletes
@@ -9640,6 +9666,8 @@ static void directory_open(const char *path) {
 
     /* The old format had no files for empty logs, and a single reserve file. */
     if (format == OLD_DISK_FORMAT && node_has_logs()) {
+        server_log("info", "converting %s from disk format %u to %d", path,
+                   format, DISK_FORMAT);
         unlink("reserve");
         logs_create_files();
         identity_save(node->identity);
@@ -9796,23 +9824,21 @@ static void salvage_copy_prefix(const struct log *log, struct log *copy) {
 
 /* Make the copy durable and put it in the log's place. */
 static void salvage_install(const struct log *log, struct log *copy) {
-    char bad_name[16];
 
     copy->synced_version = copy->last_version;
     int error = log_write_header(copy);
     if (error != 0 || fsync(copy->fd) != 0)
         exit_cannot_write(copy->name, error != 0 ? error : errno);
 
-    /* We use a hard link, so that the log is not missing if we crash here. */
-    snprintf(bad_name, sizeof bad_name, "%03u.bad", log->partition_id);
-    if (link(log->name, bad_name) != 0)
+    if (!log_keep_as_bad(log))
         exit_with(EXIT_FAILURE,
-                  "cannot keep the original as %s/%s: %s; move any earlier "
-                  "file of that name away",
-                  node->flags.data_path, bad_name, strerror(errno));
+                  "cannot keep the original as %s/%03u.bad: %s; move any "
+                  "earlier file of that name away",
+                  node->flags.data_path, log->partition_id, strerror(errno));
     if (rename(copy->name, log->name) != 0)
         exit_cannot_write(log->name, errno);
-    printf("%s: rewritten; the original is now %s\n", log->name, bad_name);
+    printf("%s: rewritten; the original is now %03u.bad\n", log->name,
+           log->partition_id);
 }
 
 /* Replace an open log with a copy of what can be used. A replicated log is
