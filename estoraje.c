@@ -4822,11 +4822,7 @@ static uint64_t leader_durable_version(const struct partition *partition) {
             !node->peers[progress->slot].report.is_sync_overdue)
             version = min(version, progress->synced_version);
     }
-    /* A follower that compacts relies on our disk, so our log counts too.
-     * Without followers, we need not sync a file that we are about to
-     * replace. */
-    if (partition->replicas->count > 1 &&
-        !node->peers[node->my_slot].report.is_sync_overdue)
+    if (!node->peers[node->my_slot].report.is_sync_overdue)
         version = min(version, partition->log.synced_version);
     return version;
 }
@@ -5397,7 +5393,6 @@ static void partition_step(struct partition *partition) {
         !is_replica &&
         node->runtime > log->job_started_runtime + LEARNER_SYNC_MS;
     bool is_sync_requested =
-        partition->replicas->count > 1 &&
         log->synced_version < partition->sync_request_version;
     if (node->sync_always || is_learner_sync_due || is_sync_requested)
         log_start_sync(log);
@@ -5620,16 +5615,26 @@ static bool compaction_copy_batch(struct compaction *compaction,
     return true;
 }
 
-/* Return true if the copy may replace the log. Everything up to the horizon
- * must be committed, since we could not truncate it later, and durable on the
- * other replicas. The copy must be at least as durable as the log. */
-static bool compaction_can_install(const struct compaction *compaction) {
+/* Return true if we must wait for the horizon to become durable on the
+ * replicas. A leader without followers need not, since it syncs its copy
+ * anyway. */
+static bool compaction_awaits_replicas(const struct compaction *compaction) {
     const struct partition *partition = compaction->partition;
-    const struct log *log = &partition->log;
+
+    if (partition_is_leader(partition) && partition->leader.follower_count == 0)
+        return false;
+    return partition->durable_version < compaction->copy.compaction_horizon;
+}
+
+/* Return true if the copy may replace the log. Everything up to the horizon
+ * must be committed, since we could not truncate it later. The copy must be at
+ * least as durable as the log. */
+static bool compaction_can_install(const struct compaction *compaction) {
+    const struct log *log = &compaction->partition->log;
     const struct log *copy = &compaction->copy;
 
-    return log->commit_version >= copy->compaction_horizon &&
-           partition->durable_version >= copy->compaction_horizon &&
+    return !compaction_awaits_replicas(compaction) &&
+           log->commit_version >= copy->compaction_horizon &&
            copy->synced_version >= copy->compaction_horizon &&
            copy->synced_version >= log->synced_version;
 }
@@ -5735,8 +5740,9 @@ static void compaction_step(struct compaction *compaction, int max_records) {
         copy->compaction_horizon = log->last_version;
         copy->io_error = log_write_header(copy);
     }
-    if (!compaction_can_install(compaction)) {
+    if (compaction_awaits_replicas(compaction))
         partition_request_sync(compaction->partition, copy->compaction_horizon);
+    if (!compaction_can_install(compaction)) {
         log_start_sync(copy);
         return;
     }
