@@ -9916,6 +9916,9 @@ static void directory_salvage(const char *path) {
     if (fsync(node->disk.directory_fd) != 0)
         exit_cannot_write(".", errno);
     printf("repaired %u of %u logs\n", repaired_count, node->partition_count);
+    if (repaired_count > 0 && node->identity != IDENTITY_JOINED)
+        puts("a key that is named above is gone, unless it was written again "
+             "later");
     if (repaired_count > 0 && node->identity == IDENTITY_JOINED)
         puts("the node will fetch the dropped records from other replicas; if "
              "there are none, they are lost");
