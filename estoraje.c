@@ -17,9 +17,9 @@
  * others evict it and carry on. When it returns, it catches up from the leader.
  *
  * The view records which nodes are the replicas of each partition. It is a
- * single value in etcd, and it changes only when nodes come and go. Requests
- * never touch etcd. Instead, the nodes grant each other leases, which prove to
- * a replica that the others have not moved on without it.
+ * single value in etcd, and it changes only when replicas do. Requests never
+ * touch etcd. Instead, the nodes grant each other leases, which prove to a
+ * replica that the others have not moved on without it.
  *
  * One thread runs an event loop and owns all state. Worker threads make the
  * frequent calls that can block for a long time, such as fsync() on a log.
@@ -37,6 +37,7 @@
  *     HTTP parser                   request lines, headers and ranges
  *     Connections                   sockets, and the messages between nodes
  *     Cluster view                  the members and replica sets, as text
+ *     Saved state                   the files "node" and "view"
  *   * Heartbeats and leases         links, failure detection and leases
  *   * Replication                   the protocol and why it is safe
  *   * Compaction                    reclaiming disk space
@@ -97,8 +98,8 @@
 #define PEER_PROTOCOL   1
 #define DISK_FORMAT     3
 
-/* A directory in this format is upgraded when we open it. Its log files need no
- * change, but we must create the files of empty logs. */
+/* We upgrade a directory in this format when we open it. Only the file "node"
+ * has changed since then; the logs already had the magic "estoraj3". */
 #define OLD_DISK_FORMAT 2
 
 #define KIB ((size_t)1 << 10)
@@ -161,8 +162,8 @@
  *   last_version         Its newest record.
  *   synced_version       Records up to here are on this node's disk.
  *   commit_version       Records up to here are in every replica's log.
- *   durable_version      Records up to here are on every replica's disk.
- *   compaction_horizon   Up to here, overwritten records have been removed.
+ *   durable_version      The same, and on every responsive replica's disk.
+ *   compaction_horizon   Up to here, old records may have been removed.
  *
  * Fields that end in _at, _since, _after or _until are now_ms() timestamps, and
  * those that end in _runtime are readings of node->runtime.
@@ -279,7 +280,7 @@ struct log {
     uint64_t last_version;   /* 0 if the log is empty. */
     uint64_t commit_version; /* Like Raft's commit index. */
     struct index index;
-    struct log_position *sparse_index;
+    struct log_position *sparse_index; /* Finds a version in the file. */
     size_t sparse_count;
     struct orphan_list orphans;
 };
@@ -312,7 +313,8 @@ struct progress {
     uint64_t synced_version;   /* It has synced everything up to here. */
     bool is_caught_up;         /* Once set, commits wait for it. */
 
-    /* The last time that it made progress, or had nothing to acknowledge. */
+    /* The start of its stall timer, which fails it after ACK_TIMEOUT_MS. The
+     * timer restarts whenever it advances, and whenever we expect no ACK. */
     uint64_t progress_runtime;
 };
 
@@ -334,7 +336,7 @@ struct follower {
     enum follower_state state;
     struct conn *link; /* Where we sent FETCH, if connected. */
     uint64_t next_fetch_at;
-    bool is_ack_forced; /* Send ACK even if these two have not changed. */
+    bool is_ack_forced; /* Send the next ACK even if it has no news. */
     uint64_t acked_match_version, acked_synced_version;
 };
 
@@ -458,7 +460,7 @@ enum error {
     ERR_OUTCOME_UNKNOWN,
 
     /* This node is not ready. */
-    ERR_RECOVERING,
+    ERR_READING_LOGS,
     ERR_NOT_A_MEMBER,
     ERR_CATCHING_UP,
     ERR_ISOLATED,
@@ -1256,8 +1258,9 @@ static struct slice buf_slice(const struct buf *buf) {
     return slice_skip((struct slice){buf->data, buf->len}, buf->consumed);
 }
 
-/* Discard the consumed bytes, if they outnumber the bytes that would have to be
- * moved. Free a large empty buffer, since thousands of clients may be idle. */
+/* Reclaim the space of the consumed bytes. We move the pending bytes to the
+ * front only if they are the smaller part. A large empty buffer is freed, since
+ * thousands of clients may be idle. */
 static void buf_shrink(struct buf *buf) {
     size_t pending = buf_pending(buf);
 
@@ -1358,8 +1361,8 @@ static const struct {
         {504, "outcome unknown: the write may or may not take effect; retry "
               "only if repeating it is harmless, or use If-Match"},
 
-    [ERR_RECOVERING] = {503,
-                        "this node is still reading its logs; retry later"},
+    [ERR_READING_LOGS] = {503,
+                          "this node is still reading its logs; retry later"},
     [ERR_NOT_A_MEMBER] = {503,
                           "this node has not joined the cluster yet; retry "
                           "later, and check its log if this persists"},
@@ -1423,9 +1426,11 @@ static void error_format(char message[MESSAGE_TEXT_MAX], enum error error,
  *
  * Every partition has a file on every node, so a missing file is always an
  * error. The header is written together with the first record. Until then, the
- * file is empty, so that discarding a log needs no disk space. On a standalone
- * node, which never discards a log, the file contains LOG_MAGIC from the start.
- * An empty file there can only be the result of an accident.
+ * file looks like this:
+ *
+ *   In a cluster   It is empty, so that discarding a log needs no disk space.
+ *   Standalone     It contains just LOG_MAGIC. A file that has been emptied by
+ *                  accident is then recognized as corrupt.
  */
 
 #define LOG_MAGIC          "estoraj3" /* The digit is a format version. */
@@ -1556,6 +1561,7 @@ static void disk_check_space(void) {
         disk->free_bytes += node->compaction.copy.size;
         return;
     }
+    /* A quarter of the margin is held in reserve files. */
     uint64_t file_size = margin / 4 / RESERVE_FILES;
     while (!disk_has_whole_reserve() &&
            reserve_file_create(reserve_names[disk->reserve_count], file_size))
@@ -2187,8 +2193,8 @@ static bool log_seek(struct log *log, uint64_t version,
  * other nodes would evict us. It reads and writes logs itself, because the page
  * cache makes that fast. Slow operations are handled in one of two ways:
  *
- *   - A call that can block, such as fsync() or getaddrinfo(), becomes a job
- *     for a worker thread.
+ *   - A frequent call that can block, such as fsync() or getaddrinfo(), becomes
+ *     a job for a worker thread.
  *   - A long computation, such as recovery, is split into short steps.
  */
 
@@ -2519,7 +2525,8 @@ static bool log_may_be_blank(const struct log *log) {
     if (!node_has_logs())
         return true;
 
-    /* A standalone node's files always have the magic bytes. */
+    /* A standalone node's files always have the magic bytes. (-salvage runs
+     * without etcd, so we have to check the identity as well.) */
     if (node_is_standalone() && node->identity != IDENTITY_JOINED)
         return false;
     if (lseek(log->fd, 0, SEEK_END) == 0)
@@ -2527,7 +2534,7 @@ static bool log_may_be_blank(const struct log *log) {
 
     /* There is data after the blank header. Most likely a power failure tore
      * the first write, but the disk could also have lost the header. We take
-     * that risk only if other replicas have the records. */
+     * that risk unless the cluster is configured to keep only one copy. */
     return node->cluster.replication_factor > 1;
 }
 
@@ -2592,9 +2599,8 @@ static void recovery_truncate(struct log *log) {
 static void recovery_handle_bad_record(struct log *log, struct scan *scan) {
     bool is_torn_write = log->last_version >= log->synced_version;
 
-    /* Corruption is fatal only at startup. We scan a log again only after the
-     * leader has had us truncate it, and it will resend whatever we drop
-     * here. */
+    /* Corruption is fatal only at startup. Any later scan follows a TRUNCATE,
+     * and the leader will resend the records that we drop here. */
     if (!is_torn_write && !node->recovery.is_startup_done)
         exit_corrupt_log(log, log->size);
     server_log("warning",
@@ -3733,7 +3739,13 @@ static struct view *view_parse(struct slice text) {
     return NULL;
 }
 
-/* ---- Saving the view and our identity. */
+/* ---------------------------------------------------------------- Saved state
+ *
+ * Besides the logs, a node keeps two small files. The file "node" holds its
+ * identity: which cluster the directory belongs to, and its directory id. It is
+ * always synced, because the logs are useless without it. The file "view" is
+ * only a copy for emergencies.
+ */
 
 static void NORETURN exit_cannot_write(const char *name, int error) {
     exit_with(EXIT_FAILURE, "cannot write %s/%s: %s", node->flags.data_path,
@@ -3814,9 +3826,9 @@ static void logs_create_files(void) {
  * Health. Every node sends heartbeats every 200 ms, and judges each peer to be
  * in one of three conditions:
  *
- *   FAILED   For a second, it has not replied or its data link has been idle.
- *            Or its port rejects connections, which means that its process has
- *            exited. We call such a peer unreachable.
+ *   FAILED   We have not heard from it for one second, or its port rejects
+ *            connections, which means that its process has exited. We call
+ *            such a peer unreachable.
  *   SLOW     It reports a sync that is overdue, or it is on probation
  *            because it has stalled several times recently.
  *   GOOD     Neither of the above.
@@ -3906,9 +3918,9 @@ static void peer_note_reply(struct peer *peer) {
     if (data_link != NULL && data_link->is_established)
         heard_runtime = data_link->last_received_runtime;
 
-    /* Ignore a delivery that is not recent. Suppose that the link stops at 0 ms
-     * and resumes at 1400 ms. We want to see one gap of 1400 ms, so that the
-     * peer gets one penalty instead of two. */
+    /* If the link has been quiet for longer than a heartbeat interval, it is
+     * still stalled. We record nothing until it delivers again, and then count
+     * the whole gap as a single stall. */
     if (node->runtime > heard_runtime + HEARTBEAT_MS)
         return;
     if (heard_runtime > peer->last_heard_runtime + STALL_MS)
@@ -3969,8 +3981,8 @@ static void peer_announce_health(unsigned slot) {
         else
             server_log("warning", "node %s is unreachable: %s", name,
                        peer->has_exited ? "its port is closed"
-                                        : "no heartbeat reply, or none on the "
-                                          "data link, for a second");
+                                        : "no heartbeat reply for a second, or "
+                                          "its data is not getting through");
         break;
     case HEALTH_SLOW:
         server_log(
@@ -4072,7 +4084,7 @@ static struct node_report report_decode(const struct message *message) {
 /* ---- Heartbeats. */
 
 /* Record which view a peer has, and send it ours if ours is newer. */
-static void peer_offer_view(struct conn *link, uint64_t peer_view_number) {
+static void peer_exchange_views(struct conn *link, uint64_t peer_view_number) {
     if (link->remote.slot != NO_SLOT)
         node->peers[link->remote.slot].view_number = peer_view_number;
     if (peer_view_number >= node->view->number)
@@ -4126,7 +4138,7 @@ static void handle_heartbeat(struct conn *link, const struct message *message) {
     report_encode(&node->peers[node->my_slot].report, &out, &report_text);
     message_send(link, &out);
     buf_free(&report_text);
-    peer_offer_view(link, message->heartbeat.view_number);
+    peer_exchange_views(link, message->heartbeat.view_number);
 }
 
 static void handle_heartbeat_reply(struct conn *link,
@@ -4136,7 +4148,8 @@ static void handle_heartbeat_reply(struct conn *link,
 
     peer_note_reply(peer);
 
-    /* Each such reply adds a penalty, so probation follows within a second. */
+    /* Every reply that reports an overdue sync adds a penalty, so the peer is
+     * on probation within a second. */
     if (report.is_sync_overdue)
         peer_penalize(peer);
     if (message->reply.flags & REPLY_GRANTS_LEASE) {
@@ -4146,7 +4159,7 @@ static void handle_heartbeat_reply(struct conn *link,
         peer->lease_held_until = max(peer->lease_held_until, expiry);
     }
     report_store(link->remote.slot, &report);
-    peer_offer_view(link, message->reply.view_number);
+    peer_exchange_views(link, message->reply.view_number);
 }
 
 /* ---- Links. */
@@ -4254,8 +4267,8 @@ static bool handle_hello(struct conn *link, const struct message *message) {
                            "all nodes the same secret");
         return false;
     }
-    /* A link that was meant for our previous incarnation must not be used, or
-     * we would grant leases in its name. */
+    /* The sender may have meant to reach our previous incarnation. It would
+     * then take our leases for that incarnation's, so we reject the link. */
     if (message->hello.to_incarnation != node->self.incarnation)
         return false;
     remote->incarnation = message->hello.from_incarnation;
@@ -4357,9 +4370,8 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *   4. A node joins a new epoch only when every lease that it has granted is
  *      harmless: the lease has expired, or its holder has exited or knows of
  *      the new epoch. Any other holder may still be serving reads.
- *   5. Once a learner has caught up, commits wait for it too. Otherwise it
- *      could fall behind again just as a view makes it a replica. Nor may it
- *      discard its log, since that view may already be on its way.
+ *   5. Once a learner has caught up, a view may promote it at any moment. From
+ *      then on, commits wait for it too, and it may not discard its log.
  *   6. A replica is evicted only if a quorum of the other replicas is healthier
  *      than it is. The leader makes this decision, or the next replica if the
  *      leader is the one in trouble. A replica may also evict itself.
@@ -4371,13 +4383,15 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *      the node may have lost records that it acknowledged. It has also
  *      forgotten its leases, so it waits as if it had just granted one.
  *   9. A view promotes less than a quorum of learners, and a leader accepts
- *      learners only if its log is verified, as defined below. Together, these
- *      limits keep a set of new replicas from bypassing the old ones.
+ *      learners only if its log is verified, as defined below. Without these
+ *      limits, new replicas could activate an epoch that none of the old
+ *      replicas knows about.
  *
  * A log is verified when we know that it has every committed record. There are
  * two ways to know. Either the node has been a replica in an active epoch, or
  * it is the leader and every replica has sent a FETCH that is not ahead of its
- * log. A log stays verified until the node restarts or leaves the replica set.
+ * log. A log stays verified until the node discards it, restarts or leaves the
+ * replica set.
  *
  * EXAMPLE: THE LEADER IS ISOLATED
  *
@@ -4425,15 +4439,17 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *   2. Only promotion adds a replica. The learner has copied a verified log
  *      (rule 9) and has every commit since then (rule 5), so it has R too.
  *   3. Every later replica set thus consists of nodes that have had R, and
- *      evictions leave at least a quorum of them (rule 6). Some may lose R in a
- *      crash. We assume that at least one of them, B, does not.
+ *      evictions leave at least a quorum of them (rule 6). Some may lose R, in
+ *      a crash or by starting a full resync. We assume that at least one of
+ *      them, B, does not.
  *   4. A log is verified, or an epoch activated, only after all replicas have
  *      been compared (rule 1). The winning log is at least as up to date as
  *      B's, so it ends at R or at a later record.
  *   5. Consider the leader that wrote the winning log's last record. If it led
  *      R's epoch, it had R. If it led a later epoch, it had R by induction.
  *      Logs are copied from the leader without gaps, so the winning log has R
- *      too.
+ *      too. Compaction removes R only if a committed record has replaced it,
+ *      and a half-finished copy of a compacted log counts as empty (rule 7).
  *
  * WHY READS ARE NEVER STALE
  *
@@ -4447,22 +4463,25 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *      So no old replica has joined a later epoch (rules 4 and 8).
  *   3. The view that ends E promotes less than a quorum (rule 9), and a replica
  *      set keeps a quorum (rule 6). So the new set contains an old replica.
- *   4. As long as that old replica has not joined, no leader can accept another
- *      learner. If it is the leader, it accepts no FETCH. If a new replica is
- *      the leader, it cannot verify its log without the old replica's FETCH. So
- *      every later replica set contains an old replica as well.
+ *   4. Later views cannot get rid of the old replicas either, because that
+ *      takes more learners. An old leader accepts no learner before it joins
+ *      the epoch. A new leader accepts none before its log is verified, which
+ *      takes a FETCH from an old replica that has joined.
  *   5. An epoch becomes active only when all of its replicas have joined it. So
  *      no epoch after E is active, and no write has been committed in one.
  *
- * A replica set can be smaller than a quorum if the cluster has too few nodes
- * or a replication factor of one. Only the leader of an active epoch shrinks a
- * set that far, and it stays in the set itself, so both arguments still hold.
+ * A replica set is smaller than a quorum if the cluster has too few nodes or a
+ * replication factor of one. Apart from ?force, only the leader of an active
+ * epoch shrinks a set that far, and it stays in the set. That leader has every
+ * committed record and is an old replica, which is all that the two arguments
+ * need from a quorum.
  *
  * WHAT IS DELIBERATELY NOT HANDLED
  *
  *   - If the leader fails before a write commits, the outcome is unknown and
  *     the client gets 504 or loses its connection. The write takes effect if a
- *     replica of the next active epoch has it, which may be hours later.
+ *     replica of the next active epoch has it. That epoch may begin hours
+ *     later.
  *   - Without -sync always, a power failure on several replicas at once can
  *     lose the commits since their last sync.
  *   - Reads may be stale for up to a second if clock rates differ by more than
@@ -4481,7 +4500,7 @@ static bool handle_hello(struct conn *link, const struct message *message) {
 #define FETCH_RETRY_MS      5   /* The delay after RETRY. */
 #define FETCH_BACKOFF_MS    200 /* The delay when our disk may be failing. */
 #define LEARNER_SYNC_MS     20
-#define ACK_TIMEOUT_MS      2000 /* A follower that stalls longer fails. */
+#define ACK_TIMEOUT_MS      2000 /* The longest that a follower may stall. */
 #define HANDSHAKE_BUDGET_MS 200  /* Time for handshakes in one iteration. */
 #define LINK_QUEUE_MAX      (4 * MIB) /* Bytes queued on a link at any time. */
 
@@ -4994,7 +5013,8 @@ partition_most_up_to_date_replica(const struct partition *partition) {
     for (unsigned i = 0; i < leader->follower_count; i++) {
         const struct progress *progress = &leader->followers[i];
 
-        /* We stream to a replica only after finding that it is not ahead. */
+        /* A replica that we are streaming to has already been compared with
+         * us. */
         if (progress->is_learner || progress->state == PROGRESS_STREAMING)
             continue;
         if (progress->state == PROGRESS_IDLE)
@@ -5199,7 +5219,8 @@ static void handle_truncate(struct partition *partition,
 
     assert(!partition_is_leader(partition));
 
-    /* If RETRY crosses a FETCH, we can get two answers. Obeying the second one
+    /* A leader that has compacted sends RETRY on its own. If we had just sent
+     * FETCH, we then send another and get two answers. Obeying the second one
      * could remove records that we have already acknowledged. */
     if (follower->state != FOLLOWER_HANDSHAKE) {
         follower_restart(follower, follower->next_fetch_at);
@@ -5271,10 +5292,10 @@ static bool leader_expects_ack(const struct partition *partition,
 /* Bring the followers up to date and commit what they have.
  *
  * Replicas get our log only once we know that it is the most up to date. If it
- * is not, the next view changes the leader. Learners get our log in any case,
- * since we accepted them only after verifying it. Suppose that one of two
- * replicas is gone for good. We cannot evict it without a quorum, so the only
- * way forward is to promote a learner. */
+ * is not, the next view changes the leader. Learners do not have to wait, since
+ * we accepted them only after verifying our log. They must not wait, because a
+ * missing replica may never send FETCH. Promoting a learner is then the only
+ * way to regain a quorum. */
 static void leader_step(struct partition *partition) {
     struct leader *leader = &partition->leader;
     bool has_best_log =
@@ -5474,7 +5495,7 @@ static void partition_forget_link(struct partition *partition,
 #define COMPACT_BATCH_BYTES     COMPACT_MIN_BYTES
 #define COMPACT_IDLE_MS         60000 /* A log is idle after this long. */
 #define COMPACT_PACE            3 /* Bytes to scan for every byte appended. */
-#define NEARLY_FULL_MARGIN      (8 * RECORD_MAX)
+#define NEARLY_FULL_MARGIN      (8 * RECORD_MAX) /* For writes in flight. */
 
 static bool disk_is_nearly_full(void) {
     const struct disk_state *disk = &node->disk;
@@ -5570,7 +5591,8 @@ static bool compaction_must_keep(const struct compaction *compaction,
     if (compaction->has_reached_end)
         return true;
 
-    /* If we dropped the last record, the leader could reuse its version. */
+    /* The last record is kept so that the log's last version never
+     * decreases. */
     if (record->version == log->last_version)
         return true;
 
@@ -5712,9 +5734,8 @@ static bool compaction_must_abort(const struct compaction *compaction) {
     if (copy->io_error != 0)
         return true;
 
-    /* All logs take their generations from one counter. If the log's is newer
-     * than the copy's, the log has been truncated or discarded in the
-     * meantime. */
+    /* Generations come from one counter. So if the log has a newer generation
+     * than the copy, the log was truncated or discarded after we started. */
     if (partition->log.generation >= copy->generation)
         return true;
     return compaction->has_reached_end && !partition_can_compact(partition);
@@ -5949,9 +5970,8 @@ static bool partition_can_rebalance(const struct partition *partition) {
            node->now > partition->state_since + REBALANCE_DELAY_MS;
 }
 
-/* Return true if commits are waiting for a learner that has caught up (rule 5).
- * The epoch must then end, whether or not we are able to promote that
- * learner. */
+/* Return true if commits are waiting for a learner (rule 5). We then end the
+ * epoch even if we cannot promote the learner, or it could block writes. */
 static bool partition_has_caught_up_learner(const struct partition *partition) {
     const struct leader *leader = &partition->leader;
 
@@ -6070,7 +6090,9 @@ static bool replica_precedes(const struct partition *partition, unsigned a,
         if (a_declines != b_declines)
             return b_declines;
 
-        /* If both decline, we step aside only if this very log is corrupt. */
+        /* A corrupt log makes a node decline all of its partitions. If both
+         * nodes decline, it matters whose log is corrupt in this one, and we
+         * know only ours. */
         if (a_declines && partition->log.is_corrupt &&
             (a == node->my_slot || b == node->my_slot))
             return b == node->my_slot;
@@ -6102,14 +6124,15 @@ static void plan_order(const struct partition *partition,
     }
 }
 
-/* Step 4. Cut the set down to the size that the ring assigns. Step 3 has put
- * the assigned replicas first. We wait until there are enough of them. */
+/* Step 4. Cut the set down to the size that the ring assigns. Step 3 normally
+ * puts the assigned replicas first, and we wait until there are enough of
+ * them. */
 static void plan_surplus_removal(const struct partition *partition,
                                  struct replica_set *next) {
     unsigned wanted = node->ring.replica_count;
 
-    /* We must stay the leader. Our log is verified, so the smaller set is
-     * safe. */
+    /* A smaller set is safe only if it contains our verified log, so we do
+     * nothing if step 3 has chosen another leader. */
     if (!partition_can_rebalance(partition) || next->slots[0] != node->my_slot)
         return;
     if (wanted == 0 || next->count <= wanted)
@@ -6876,7 +6899,7 @@ static void view_step(struct etcd *etcd) {
 /* We do not forward a request that has less time left than this. */
 #define FORWARD_MIN_LEFT_MS 200
 
-#define CORRUPT_ATTEMPTS_MAX (2 * REPLICA_SET_MAX)
+#define CORRUPT_ATTEMPTS_MAX (2 * REPLICA_SET_MAX) /* Each replica twice. */
 #define TRANSFER_PAUSE_MS    200 /* Writes wait this long for a new leader. */
 #define SWEEP_BUDGET_MS      200 /* Time for disk reads in one iteration. */
 #define BULK_MIN_BYTES       (64 * KIB) /* A larger value is a bulk transfer. */
@@ -7146,9 +7169,10 @@ partition_is_transferring_leadership(const struct partition *partition) {
  * that exists for the whole time is thus listed exactly once, whatever else is
  * written meanwhile.
  *
- * A page links to the next one only if there are more keys. So for a page of N
- * keys, we ask for N + 1 lines. If there is an extra key, the leader sends an
- * empty line in its place and does not advance the cursor past it. */
+ * A full page should not link to an empty one. So for a page of N keys, we ask
+ * for N + 1 lines. If an extra key exists, the leader sends an empty line
+ * instead of it, and sets the cursor so that the next page starts with that
+ * key. */
 
 /* Respond with the keys that have a prefix, one per line. Stop at the end of
  * the partition, when there are enough, or after about a millisecond. */
@@ -7243,9 +7267,9 @@ static bool bulk_must_wait(const struct partition *partition) {
     const struct leader *leader = &partition->leader;
     unsigned forwarded_count = 0;
 
-    /* Catch-up sends while less than BACKLOG_WINDOW is queued on a link. If our
-     * limit were always higher, bulk requests would starve catch-up, and if it
-     * were always lower, catch-up would starve them. So we alternate. */
+    /* Catch-up stops sending when BACKLOG_WINDOW bytes are queued on a link,
+     * and bulk requests stop at queue_max. Whichever stops later starves the
+     * other, so queue_max alternates between a higher and a lower value. */
     bool has_priority = node->now / BULK_PHASE_MS % 2 == 1;
     size_t queue_max =
         has_priority ? BACKLOG_WINDOW + RECORD_MAX : BACKLOG_WINDOW / 2;
@@ -7366,10 +7390,10 @@ static bool request_is_invalidated(const struct partition *partition,
     case REQUEST_EVALUATED:
         return request->outcome.log_generation != partition->log.generation;
     case REQUEST_APPENDED:
-        /* We must not acknowledge a record that has been truncated. After a
-         * truncation, the log stays shorter until another handshake has
-         * completed. That takes more than one iteration, so this check cannot
-         * miss it. */
+        /* We must not acknowledge a record that has been truncated. The log can
+         * grow back only after another handshake, which spans several
+         * iterations. This check runs in each of them, so it sees the shorter
+         * log. */
         return !partition_is_replica(partition) ||
                partition->log.last_version < request->outcome.version;
     case REQUEST_FORWARDED:
@@ -7377,8 +7401,8 @@ static bool request_is_invalidated(const struct partition *partition,
             !replica_set_contains(partition->replicas, link->remote.slot))
             return true;
 
-        /* A write keeps waiting for an unreachable node, since 504 is the only
-         * alternative. */
+        /* A read can try another node. A write cannot be repeated, so it keeps
+         * waiting for the result until its deadline. */
         return request_can_retry(request) &&
                peer_is_unreachable(link->remote.slot);
     }
@@ -7908,8 +7932,8 @@ static bool orphans_remove(struct orphan_list *list, uint64_t upload_id) {
 }
 
 /* The first chunk of an upload creates an orphan, and each further one moves it
- * to the end of the list. Chunk 0 is not the start of an upload if chunk 1
- * exists; such duplicates occur in logs from OLD_DISK_FORMAT. */
+ * to the end of the list. A log from OLD_DISK_FORMAT can contain chunk 0 twice.
+ * If chunk 1 already exists, this is the second copy. */
 static void orphans_apply_chunk(struct log *log, const struct record *chunk) {
     uint64_t upload_id = chunk_upload_id(chunk);
     bool is_new =
@@ -8464,7 +8488,7 @@ static enum error node_check_requirement(enum requirement requirement,
     if (requirement == NEEDS_NOTHING)
         return ERR_NONE;
     if (!node->recovery.is_startup_done)
-        return ERR_RECOVERING;
+        return ERR_READING_LOGS;
     if (node->my_slot == NO_SLOT)
         return ERR_NOT_A_MEMBER;
     if (requirement == NEEDS_MEMBERSHIP)
@@ -8655,10 +8679,16 @@ static enum error route_request(struct client *client) {
  *   DOWNLOAD   Read the next chunk whenever the previous one has been sent.
  *   LISTING    Collect keys from one partition after another.
  *
- * Work on a partition is done by a struct request. The client is neither read
- * nor stepped until the result arrives in client_handle_result(). A client that
- * does not read its responses is paused in the same way, so its buffers cannot
- * grow without bound.
+ * In any state, one of these can hold the client up:
+ *
+ *   has_pending_request   A struct request is working on a partition for it.
+ *                         client_handle_result() resumes it.
+ *   is_paused             It has too much unread output, or is a listing that
+ *                         has had its turn. It resumes when it is writable.
+ *   held_since            This node has not joined the cluster yet.
+ *
+ * We do not read from a client that is held up, so its buffers cannot grow
+ * without bound.
  */
 
 /* How long a request waits for this node to join. It is checked once a second,
@@ -8943,6 +8973,8 @@ static void client_execute(struct conn *conn) {
     detail[0] = '\0';
     enum error error = node_check_requirement(requirement, detail);
 
+    /* We ignore a small body that has no purpose, but will not read a large
+     * one. */
     if (!client->is_body_complete && !http_has_value(&client->http))
         error = ERR_UNEXPECTED_BODY;
     if (error != ERR_NONE) {
@@ -9102,10 +9134,10 @@ static bool client_read_headers(struct conn *conn) {
     return true;
 }
 
-/* Return true if a request for data should wait, because this node is about to
- * join the cluster. The event loop steps the client again when we have joined,
- * and once a second until then. */
-static bool client_must_wait_for_startup(struct client *client) {
+/* Hold a request for data if this node is about to join the cluster. Return
+ * true as long as it is being held. The event loop steps the client again when
+ * we have joined, and once a second until then. */
+static bool client_hold_during_startup(struct client *client) {
     if (node->my_slot != NO_SLOT)
         return false;
     if (client->route != ROUTE_KEY && client->route != ROUTE_LISTING)
@@ -9127,7 +9159,7 @@ static bool client_step_body(struct conn *conn) {
     }
     if (!client->is_body_complete && client->body_bytes < CHUNK_SIZE)
         return false;
-    if (client_must_wait_for_startup(client))
+    if (client_hold_during_startup(client))
         return false;
     client_execute(conn);
     client->held_since = 0;
@@ -9784,9 +9816,9 @@ static void salvage_report_gap(const struct log *log, uint64_t start,
                log->name, end - start, start);
 }
 
-/* Return false if a readable record depends on an earlier one that is lost. A
- * DROP depends on the record that replaced its value: without that record, the
- * key refers to the chunks again. */
+/* Return false if a readable record depends on an earlier one that is lost. For
+ * example, if the write that replaced a large value is lost, that value is
+ * current again, and the DROP of its chunks must be left out. */
 static bool salvage_can_append(const struct log *copy,
                                const struct record *record) {
     if (record->kind == RECORD_DROP)
@@ -9917,8 +9949,8 @@ static void directory_salvage(const char *path) {
         exit_cannot_write(".", errno);
     printf("repaired %u of %u logs\n", repaired_count, node->partition_count);
     if (repaired_count > 0 && node->identity != IDENTITY_JOINED)
-        puts("a key that is named above is gone, unless it was written again "
-             "later");
+        puts("a key with a dropped value is now deleted, unless it has a newer "
+             "value");
     if (repaired_count > 0 && node->identity == IDENTITY_JOINED)
         puts("the node will fetch the dropped records from other replicas; if "
              "there are none, they are lost");
@@ -10188,7 +10220,7 @@ static void node_start(char **argv) {
 #define LINK_TIMEOUT_MS    2000 /* TCP would keep trying for minutes. */
 #define RESOLVE_AGAIN_MS   2000 /* An unreachable peer may have moved. */
 #define HEADER_TIMEOUT_MS  10000
-#define CLIENT_TIMEOUT_MS  75000 /* Longer than a load balancer's. */
+#define CLIENT_TIMEOUT_MS  75000 /* Load balancers often use 60 s. */
 #define LINGER_MS          2000  /* After our last response. */
 #define FULL_DISK_READY_MS 10000 /* See node_announce_ready(). */
 #define STATS_HOLD_MS      60000
