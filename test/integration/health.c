@@ -154,10 +154,42 @@ static void check_pauses_lead_to_probation(long pause_ms) {
                          TIMEOUT_MS);
 }
 
+/* Return the number that a shell command prints in c's data directory. */
+static long measure_files_of_c(const char *command) {
+    struct command_result result;
+
+    run_command(&result, "cd %s && %s", c->dir, command);
+    return strtol(result.out, NULL, 10);
+}
+
+/* A node on probation is a learner, which still receives every write. Its disk
+ * would fill up unless it compacted its logs. */
+static void check_c_compacts_as_a_learner(void) {
+    enum { VALUE_BYTES = 20000, ROUNDS = 25, MEBIBYTE = 1 << 20 };
+
+    /* A log may keep as much garbage as live data, plus 1 MiB. */
+    enum { MAX_BYTES = 2 * KEYS * VALUE_BYTES + PARTITIONS * MEBIBYTE };
+    static char value[VALUE_BYTES + 1];
+
+    print_step("every key is overwritten %d times", ROUNDS);
+    memset(value, 'v', VALUE_BYTES);
+    for (int round = 0; round < ROUNDS; round++)
+        check(keys_write(a, value), "cannot write without c");
+    check(keys_write(a, "final-value"), "cannot write without c");
+
+    wait_until(measure_files_of_c("grep -l final-value ???.log | wc -l") ==
+                   PARTITIONS,
+               TIMEOUT_MS, "c did not receive the last writes");
+    wait_until(measure_files_of_c("cat ???.log | wc -c") < MAX_BYTES,
+               TIMEOUT_MS, "c did not compact its logs");
+    check(partitions_on_c() == 0, "c compacted only after its promotion");
+}
+
 /* Each of these pauses is too short to make the node unreachable. */
 static void test_short_pauses_lead_to_probation(void **state) {
     (void)state;
     check_pauses_lead_to_probation(700);
+    check_c_compacts_as_a_learner();
 }
 
 /* Each of these pauses causes an eviction. Probation lasts for over half a
