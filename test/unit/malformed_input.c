@@ -1,7 +1,7 @@
 /*
- * Malformed input from etcd, another node or the disk must fail safely. A
- * correct cluster never produces such input, so these tests call the server's
- * functions directly.
+ * Malformed or unexpected input from etcd, another node or the disk must fail
+ * safely. A real cluster cannot be made to produce such input on demand, so
+ * these tests call the server's functions directly.
  */
 #define main estoraje_main
 #include "../../estoraje.c"
@@ -105,6 +105,55 @@ static void test_unreadable_record_is_not_taken_for_committed(void **state) {
     buf_free(&encoded);
 }
 
+static void append_record(struct log *log, uint64_t version) {
+    struct record record = {.key = slice_of("key")};
+    struct buf encoded = {0};
+
+    record_encode(&encoded, &record);
+    record_set_version(&record, version);
+    assert_int_equal(log_append(log, &record), 0);
+    buf_free(&encoded);
+}
+
+/* If RETRY crosses a FETCH, the follower gets two TRUNCATE messages. It may
+ * have stored and acknowledged records in between. */
+static void test_second_truncate_removes_nothing(void **state) {
+    static const struct replica_set replicas = {
+        .epoch = 1, .count = 2, .slots = {1, 2}};
+    static struct partition partition = {.replicas = &replicas};
+    static struct node local_node = {.partitions = &partition,
+                                     .partition_count = 1};
+    struct conn link = {.kind = CONN_LINK_OUTBOUND};
+    struct message message = {.type = MESSAGE_TRUNCATE, .truncate.version = 1};
+    struct log *log = &partition.log;
+    FILE *file = tmpfile();
+
+    (void)state;
+    node = &local_node;
+    assert_non_null(file);
+    log_init(log, 0, "log");
+    log->fd = fileno(file);
+    append_record(log, 1);
+    partition.follower.state = FOLLOWER_HANDSHAKE;
+    partition.follower.link = &link;
+    handle_truncate(&partition, &message);
+    assert_int_equal(partition.follower.state, FOLLOWER_STREAMING);
+
+    append_record(log, 2);
+    log->synced_version = 2;
+    handle_truncate(&partition, &message);
+
+    /* A truncation would lower the synced version and then start a job. */
+    assert_int_equal(log->synced_version, 2);
+    assert_false(log->has_job);
+    assert_int_equal(log->last_version, 2);
+
+    /* The leader has gone back to version 1, so a new handshake is needed. */
+    assert_int_equal(partition.follower.state, FOLLOWER_IDLE);
+    log_forget_records(log);
+    fclose(file);
+}
+
 int main(void) {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(test_unknown_member_status_is_rejected),
@@ -112,6 +161,7 @@ int main(void) {
         cmocka_unit_test(test_reused_epoch_resets_the_partition),
         cmocka_unit_test(test_unknown_identity_state_is_rejected),
         cmocka_unit_test(test_unreadable_record_is_not_taken_for_committed),
+        cmocka_unit_test(test_second_truncate_removes_nothing),
     };
 
     return cmocka_run_group_tests(tests, NULL, NULL);
