@@ -91,21 +91,30 @@ static void test_stalled_upload_is_disconnected(void **state) {
 
 /* ---- Many clients at once */
 
-enum { MAX_CLIENTS = 2000 };
+enum { MAX_CLIENTS = 5000, BUDGET_MIB = 256 };
 
 static struct client clients[MAX_CLIENTS];
 static int client_count;
 
-/* Allow this program, and the nodes that it starts, MAX_CLIENTS connections. */
-static void require_file_descriptors(void) {
-    enum { NEEDED = 2 * MAX_CLIENTS };
+/* Allow this program, and the nodes that it starts, `count` connections. */
+static void require_connections(int count) {
+    enum { OTHER_FILES = 1024 };
+    int needed = 2 * count + OTHER_FILES;
     struct rlimit limit;
 
     assert_return_code(getrlimit(RLIMIT_NOFILE, &limit), errno);
-    if (limit.rlim_max < NEEDED)
-        skip_because("ulimit -n cannot be raised to %d", NEEDED);
-    limit.rlim_cur = NEEDED;
+    if (limit.rlim_max < (rlim_t)needed)
+        skip_because("ulimit -n cannot be raised to %d", needed);
+    limit.rlim_cur = (rlim_t)needed;
     assert_return_code(setrlimit(RLIMIT_NOFILE, &limit), errno);
+}
+
+static struct server *start_node_for_clients(int count) {
+    require_connections(count);
+    struct server *node = server_new_wrapped("node", NO_WRAPPER);
+    server_add_args(node, "-partitions 4");
+    server_start_and_wait(node);
+    return node;
 }
 
 static struct client *clients_add(const struct server *node) {
@@ -149,19 +158,16 @@ static long peak_memory_mib(const struct server *node) {
 /* A node buffers an upload until it has a whole chunk. These clients stall one
  * byte short of that, and together they send twice the memory budget. */
 static void test_stalled_uploads_stay_within_the_memory_budget(void **state) {
-    enum { CHUNK_BYTES = 256 << 10, BUDGET_MIB = 256, OVERHEAD_MIB = 128 };
+    enum { CHUNK_BYTES = 256 << 10, CLIENTS = 2000, OVERHEAD_MIB = 128 };
     enum { MAX_BUFFERED_CHUNKS = (BUDGET_MIB << 20) / CHUNK_BYTES };
     static char body[CHUNK_BYTES - 1];
 
     (void)state;
-    require_file_descriptors();
-    struct server *node = server_new_wrapped("node", NO_WRAPPER);
-    server_add_args(node, "-partitions 4");
-    server_start_and_wait(node);
+    struct server *node = start_node_for_clients(CLIENTS);
     struct client small = client_make(node->port);
     check_request(&small, "PUT", "/small", "1", 201);
 
-    for (int i = 0; i < MAX_CLIENTS; i++) {
+    for (int i = 0; i < CLIENTS; i++) {
         struct client *c = clients_add(node);
 
         send_text(c, "PUT /large HTTP/1.0\r\nContent-Length: 1000000\r\n\r\n");
@@ -185,13 +191,66 @@ static void test_stalled_uploads_stay_within_the_memory_budget(void **state) {
     server_stop(node);
 }
 
+/* Return once the node has read what the clients have sent so far. */
+static void wait_for_event_loop(const struct server *node) {
+    int status = request_status(node->port, "GET", "/_ready");
+
+    check(status == 200, "a new client got status %d", status);
+}
+
+/* Each of these requests fits into a single read, so no buffer is large. */
+static void test_small_stalled_uploads_count_toward_the_budget(void **state) {
+    enum { SENT_BYTES = 60000, BATCH = 100 };
+    enum { MAX_CONNECTED = (BUDGET_MIB << 20) / SENT_BYTES };
+    static const char headers[] =
+        "PUT /key HTTP/1.0\r\nContent-Length: 60000\r\n\r\n";
+    static char request[SENT_BYTES];
+    struct server *node = start_node_for_clients(MAX_CLIENTS);
+
+    (void)state;
+    strcpy(request, headers);
+    for (int i = 0; i < MAX_CLIENTS; i++) {
+        client_send(clients_add(node), request, sizeof request);
+        if (i % BATCH == 0)
+            wait_for_event_loop(node);
+    }
+    wait_until(clients_count_connected() <= MAX_CONNECTED, TIMEOUT_MS,
+               "%d clients are still connected", clients_count_connected());
+    check(clients_count_connected() > 0, "every client was disconnected");
+    server_stop(node);
+}
+
+/* Each body arrives one byte at a time. These clients would exceed the budget
+ * if each of them were given a buffer for a whole chunk. */
+static void test_slow_tiny_uploads_are_not_disconnected(void **state) {
+    enum { CLIENTS = 1200, BODY_BYTES = 10 };
+    struct server *node = start_node_for_clients(CLIENTS);
+
+    (void)state;
+    for (int i = 0; i < CLIENTS; i++)
+        send_text(clients_add(node),
+                  "PUT /key HTTP/1.0\r\nContent-Length: 10\r\n\r\n");
+    for (int sent = 0; sent < BODY_BYTES; sent++) {
+        wait_for_event_loop(node);
+        check(clients_count_connected() == CLIENTS, "only %d clients remain",
+              clients_count_connected());
+        for (int i = 0; i < CLIENTS; i++)
+            send_text(&clients[i], "x");
+    }
+    for (int i = 0; i < CLIENTS; i++) {
+        int status = client_read_response(&clients[i], false);
+        check(status == 201 || status == 204, "got status %d", status);
+    }
+    server_stop(node);
+}
+
 /* The node reserves half of its file descriptors for its logs, so it cannot
  * keep all of these clients. Those that have been idle the longest give way. */
 static void test_idle_clients_do_not_lock_out_a_new_one(void **state) {
     enum { IDLE_CLIENTS = 600 };
 
     (void)state;
-    require_file_descriptors();
+    require_connections(IDLE_CLIENTS);
     struct server *node =
         server_new_wrapped("node", "sh -c 'ulimit -n 1024 && exec \"$@\"' sh");
     server_start_and_wait(node);
@@ -214,6 +273,8 @@ int main(void) {
         isolated_test(test_slow_reader_receives_the_whole_value),
         isolated_test(test_stalled_upload_is_disconnected),
         many_clients_test(test_stalled_uploads_stay_within_the_memory_budget),
+        many_clients_test(test_small_stalled_uploads_count_toward_the_budget),
+        many_clients_test(test_slow_tiny_uploads_are_not_disconnected),
         many_clients_test(test_idle_clients_do_not_lock_out_a_new_one),
     };
 
