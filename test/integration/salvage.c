@@ -229,8 +229,8 @@ static void wait_for_stable_cluster(struct server *const *nodes) {
                    nodes[i]->name);
 }
 
-/* Start a cluster with one partition, and store three keys in it. */
-static void start_cluster(struct server **nodes) {
+/* Start a cluster and store three keys in it. */
+static void start_cluster(struct server **nodes, int partitions) {
     etcd_start();
     for (int i = 0; i < NODE_COUNT; i++) {
         int port = port_reserve_pair();
@@ -240,7 +240,8 @@ static void start_cluster(struct server **nodes) {
         nodes[i] = server_new(name);
         server_add_args(nodes[i], "-name %s -port %d -peerPort %d", name, port,
                         port - 1);
-        server_add_args(nodes[i], "-partitions 1 -etcd %s", etcd_url);
+        server_add_args(nodes[i], "-partitions %d -etcd %s", partitions,
+                        etcd_url);
         server_start(nodes[i]);
         server_wait_ready(nodes[i]);
     }
@@ -274,7 +275,7 @@ static void test_salvaged_replica_fetches_what_it_lost(void **state) {
     struct server *nodes[NODE_COUNT];
 
     (void)state;
-    start_cluster(nodes);
+    start_cluster(nodes, 1);
     struct server *node = nodes[0];
     server_stop(node);
 
@@ -299,6 +300,107 @@ static void test_salvaged_replica_fetches_what_it_lost(void **state) {
     check_first_node_catches_up(nodes);
 }
 
+/* Return the number of partitions that node2 is a replica of, according to
+ * another node. */
+static int partitions_on_last_node(const struct server *observer) {
+    struct client c = client_make(observer->port);
+    int status = client_request_text(&c, "GET", "/_cluster_status", NULL);
+
+    check(status == 200, "GET /_cluster_status: %d", status);
+    const char *entry = strstr(c.body, "\"name\":\"node2\"");
+    int count = (int)number_after(entry, "\"partitions\"");
+    client_free(&c);
+    return count;
+}
+
+/* Stop node2 and wait for its eviction, so that it returns as a learner. */
+static void evict_last_node(struct server *const *nodes) {
+    server_stop(nodes[2]);
+    wait_until(partitions_on_last_node(nodes[0]) == 0, TIMEOUT_MS,
+               "node2 was not evicted");
+}
+
+/* A leader cannot send a corrupt log, so it declines leadership. Here both
+ * replicas do, but each partition has an intact log on one of them. */
+static void test_learner_catches_up_from_two_corrupt_replicas(void **state) {
+    enum { PARTITIONS = 16, KEYS = 200 }; /* Every partition gets a key. */
+    struct server *nodes[NODE_COUNT];
+
+    (void)state;
+    start_cluster(nodes, PARTITIONS);
+    for (int i = 0; i < KEYS; i++)
+        check_request(nodes[0], "PUT", numbered_key(i), "value", 201);
+    evict_last_node(nodes);
+    for (int partition = 0; partition < PARTITIONS; partition++) {
+        const struct server *node = nodes[partition % 2];
+        size_t last_byte = (size_t)log_file_size(node, partition) - 1;
+
+        file_flip_bit(log_file_path(node, partition), last_byte, 0);
+    }
+
+    /* Reading makes both replicas notice, before the learner returns. */
+    for (int i = 0; i < KEYS; i++) {
+        check_value(nodes[0], numbered_key(i), "value");
+        check_value(nodes[1], numbered_key(i), "value");
+    }
+    server_wait_response(nodes[0], "/_ready", 200, "node1", TIMEOUT_MS);
+    server_wait_response(nodes[1], "/_ready", 200, "node0", TIMEOUT_MS);
+
+    run_in_data_dir(nodes[2], "rm ???.log");
+    salvage(nodes[2]);
+    server_start(nodes[2]);
+    wait_until(partitions_on_last_node(nodes[0]) == PARTITIONS, TIMEOUT_MS,
+               "node2 has caught up in only %d partitions",
+               partitions_on_last_node(nodes[0]));
+    wait_for_stable_cluster(nodes);
+    for (int i = 0; i < KEYS; i++)
+        check_value(nodes[2], numbered_key(i), "value");
+}
+
+/* ---- Logs that a node discards by itself, although they may be the last copy
+ * of their records */
+
+/* Check that a node has logged a warning and kept the file "original". */
+static void check_log_was_kept(const struct server *node, const char *warning) {
+    run_in_data_dir(node, "cmp 000.bad original");
+    char *log = server_log(node);
+    check_report(log, warning);
+    free(log);
+}
+
+static void test_log_with_a_zeroed_header_is_kept(void **state) {
+    struct server *nodes[NODE_COUNT];
+
+    (void)state;
+    start_cluster(nodes, 1);
+    server_stop(nodes[0]);
+    run_in_data_dir(nodes[0],
+                    "dd if=/dev/zero of=000.log bs=64 count=1 conv=notrunc; "
+                    "cp 000.log original");
+    check_first_node_catches_up(nodes);
+    check_log_was_kept(nodes[0], "warning discarding a log without a header");
+}
+
+/* Both replicas lose their logs, so only the evicted node has the records. */
+static void test_log_that_the_leader_lacks_is_kept(void **state) {
+    struct server *nodes[NODE_COUNT];
+
+    (void)state;
+    start_cluster(nodes, 1);
+    evict_last_node(nodes);
+    run_in_data_dir(nodes[2], "cp 000.log original");
+    for (int i = 0; i < 2; i++) {
+        server_stop(nodes[i]);
+        run_in_data_dir(nodes[i], "rm 000.log");
+        salvage(nodes[i]);
+    }
+
+    for (int i = 0; i < NODE_COUNT; i++)
+        server_start(nodes[i]);
+    wait_for_stable_cluster(nodes);
+    check_log_was_kept(nodes[2], "warning partition 0 needs a full resync");
+}
+
 int main(void) {
     const struct CMUnitTest tests[] = {
         isolated_test(test_missing_log_prevents_startup),
@@ -314,6 +416,9 @@ int main(void) {
         isolated_test(test_directory_of_a_running_node_is_rejected),
         isolated_test(test_mistyped_directory_is_not_created),
         isolated_test(test_salvaged_replica_fetches_what_it_lost),
+        isolated_test(test_learner_catches_up_from_two_corrupt_replicas),
+        isolated_test(test_log_with_a_zeroed_header_is_kept),
+        isolated_test(test_log_that_the_leader_lacks_is_kept),
     };
 
     sandbox_prefer_memory(1);
