@@ -5194,15 +5194,16 @@ static void follower_start_resync(struct partition *partition,
      * may have lost its log. Ours could then be the last copy. */
     bool is_suspicious = leader_horizon == 0 && log->last_version > 0 &&
                          !learner_log_is_broken(partition);
-    if (is_suspicious)
-        log_keep_as_bad(log);
+    bool is_kept = is_suspicious && log_keep_as_bad(log);
+
     if (log->last_version > 0)
-        server_log(
-            "warning",
-            "partition %u needs a full resync because %s: "
-            "last_version=" VERSION_FORMAT " leader_horizon=" VERSION_FORMAT,
-            partition->id, log_resync_reason(log),
-            VERSION_ARGS(log->last_version), VERSION_ARGS(leader_horizon));
+        server_log("warning",
+                   "partition %u needs a full resync because %s: "
+                   "last_version=" VERSION_FORMAT
+                   " leader_horizon=" VERSION_FORMAT " kept_as_bad=%s",
+                   partition->id, log_resync_reason(log),
+                   VERSION_ARGS(log->last_version),
+                   VERSION_ARGS(leader_horizon), is_kept ? "yes" : "no");
     if (partition_discard_log(partition))
         partition->log.compaction_horizon = leader_horizon;
     partition->follower.next_fetch_at = node->now + FETCH_BACKOFF_MS;
