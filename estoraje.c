@@ -1223,9 +1223,8 @@ static inline void buf_add_number(struct buf *buf, uint64_t value,
     char digits[20];
     size_t start = sizeof digits;
 
-    for (; value > 0 || width > 0; width--) {
+    for (; value > 0 || width > 0; value /= base, width--) {
         digits[--start] = hex_digits[value % base];
-        value /= base;
     }
     buf_add(buf, digits + start, sizeof digits - start);
 }
@@ -10797,8 +10796,7 @@ static void loop_iterate(struct loop *loop) {
     }
     requests_step();
     loop_serve(loop);
-    if (memchr(loop->is_partition_scheduled, true, node->partition_count) !=
-        NULL)
+    if (memchr(loop->is_partition_scheduled, 1, node->partition_count) != NULL)
         loop->has_more_work = true;
     stats_record_iteration(&node->stats, now_ms() - node->now);
 }
