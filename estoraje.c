@@ -17,12 +17,12 @@
  * others evict it and carry on. When it returns, it catches up from the leader.
  *
  * The view records which nodes are the replicas of each partition. It is a
- * single value in etcd, and it changes only when replicas do. Requests never
- * touch etcd. Instead, the nodes grant each other leases, which prove to a
- * replica that the others have not moved on without it.
+ * single value in etcd, and it changes rarely, for example when a node fails.
+ * Requests never touch etcd. Instead, the nodes grant each other leases, which
+ * prove to a replica that the others have not moved on without it.
  *
- * One thread runs an event loop and owns all state. Worker threads make the
- * frequent calls that can block for a long time, such as fsync() on a log.
+ * One thread runs an event loop and owns all state. Slow calls, such as syncing
+ * a log, are handed to worker threads.
  *
  * THE CHAPTERS
  *
@@ -98,8 +98,8 @@
 #define PEER_PROTOCOL   1
 #define DISK_FORMAT     3
 
-/* We upgrade a directory in this format when we open it. Only the file "node"
- * has changed since then; the logs already had the magic "estoraj3". */
+/* The previous format. We upgrade such a directory when we open it, and can
+ * read its logs as they are; see directory_open(). */
 #define OLD_DISK_FORMAT 2
 
 #define KIB ((size_t)1 << 10)
@@ -313,8 +313,8 @@ struct progress {
     uint64_t synced_version;   /* It has synced everything up to here. */
     bool is_caught_up;         /* Once set, commits wait for it. */
 
-    /* The start of its stall timer, which fails it after ACK_TIMEOUT_MS. The
-     * timer restarts whenever it advances, and whenever we expect no ACK. */
+    /* When the follower last advanced, or last had nothing to acknowledge. It
+     * counts as failed ACK_TIMEOUT_MS after this time. */
     uint64_t progress_runtime;
 };
 
@@ -847,8 +847,9 @@ struct node {
      * makes that index valid even while my_slot is NO_SLOT. */
     struct peer peers[NODES_MAX + 1];
 
-    /* A restart, ours or a peer's, erases our record of the leases that we have
-     * granted. All such leases will have expired by this time. */
+    /* We forget which leases we have granted when we restart, and when a peer's
+     * slot passes to a new incarnation. Those leases all expire by this
+     * time. */
     uint64_t untracked_leases_until;
 
     struct partition *partitions;
@@ -1553,9 +1554,9 @@ static void disk_check_space(void) {
     disk->free_bytes =
         (geteuid() == 0 ? fs.f_bfree : fs.f_bavail) * fs.f_frsize;
 
-    /* A running compaction is writing a copy of a log, which is what the
-     * headroom is for. So we count the copy's size as free, and we do not
-     * refill the reserve until the compaction has ended. */
+    /* The headroom already allows for the copy that compaction is writing, so
+     * that copy must not count as used space as well. We refill the reserve
+     * only between compactions, which may need its space. */
     if (node->compaction.partition != NULL) {
         disk->free_bytes += node->compaction.copy.size;
         return;
@@ -2399,7 +2400,7 @@ static void log_finish_sync(struct log *log, const struct job *job) {
     if (job->syncs_directory)
         log->is_name_unsynced = false;
 
-    /* The records are not durable as long as the file's name is not. */
+    /* The records count as durable only once the file's name is durable too. */
     if (!log->is_name_unsynced)
         log->synced_version = job->last_version;
 
@@ -2524,8 +2525,9 @@ static bool log_may_be_blank(const struct log *log) {
     if (!node_has_logs())
         return true;
 
-    /* A standalone node's files always have the magic bytes. (-salvage runs
-     * without etcd, so we have to check the identity as well.) */
+    /* A standalone node's files always have the magic bytes. The identity
+     * matters too, because -salvage opens a cluster's directory without
+     * etcd. */
     if (node_is_standalone() && node->identity != IDENTITY_JOINED)
         return false;
     if (lseek(log->fd, 0, SEEK_END) == 0)
@@ -3836,9 +3838,9 @@ static void logs_create_files(void) {
  * replica can also fail in a single partition; see replica_health().
  *
  * Leases. A heartbeat reply also grants a lease, which says: "For the next
- * second, I will take part in a new epoch only if you know about it." A replica
- * that holds a lease from every other replica knows that no write can be
- * committed without it, so it can serve reads from its own log.
+ * second, I will take part in a new epoch only if you know about it." While a
+ * replica holds a lease from every other replica, each commit still needs its
+ * acknowledgment. It can therefore serve reads from its own log.
  *
  * The holder counts 1000 ms from the moment it sent the heartbeat, and the
  * grantor counts 1100 ms from the moment it replied. The holder therefore gives
@@ -3917,9 +3919,9 @@ static void peer_note_reply(struct peer *peer) {
     if (data_link != NULL && data_link->is_established)
         heard_runtime = data_link->last_received_runtime;
 
-    /* If the link has been quiet for longer than a heartbeat interval, it is
-     * still stalled. We record nothing until it delivers again, and then count
-     * the whole gap as a single stall. */
+    /* If the data link has delivered nothing for a heartbeat interval, it may
+     * be stalled. We record nothing until it delivers again, and then count the
+     * whole gap as a single stall. */
     if (node->runtime > heard_runtime + HEARTBEAT_MS)
         return;
     if (heard_runtime > peer->last_heard_runtime + STALL_MS)
@@ -4266,8 +4268,8 @@ static bool handle_hello(struct conn *link, const struct message *message) {
                            "all nodes the same secret");
         return false;
     }
-    /* The sender may have meant to reach our previous incarnation. It would
-     * then take our leases for that incarnation's, so we reject the link. */
+    /* Reject a link that was meant for our previous incarnation. Otherwise the
+     * sender would credit our leases to a process that no longer exists. */
     if (message->hello.to_incarnation != node->self.incarnation)
         return false;
     remote->incarnation = message->hello.from_incarnation;
@@ -4345,6 +4347,8 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *   APPEND r     leader     "Here is the next record."
  *   ACK v        follower   "I have everything up to v."
  *   COMMIT v     leader     "The epoch is active and committed up to v."
+ * ACK and COMMIT also say how far the logs are synced. Only compaction and the
+ * promotion of learners depend on that.
  *
  * FETCH and TRUNCATE form a handshake, which is repeated until the follower's
  * log ends at a record that the leader also has. Usually one round is enough
@@ -4369,8 +4373,8 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *   4. A node joins a new epoch only when every lease that it has granted is
  *      harmless: the lease has expired, or its holder has exited or knows of
  *      the new epoch. Any other holder may still be serving reads.
- *   5. Once a learner has caught up, a view may promote it at any moment. From
- *      then on, commits wait for it too, and it may not discard its log.
+ *   5. As soon as a learner has caught up, commits wait for it too, and it may
+ *      not discard its log. A view could promote it at any moment.
  *   6. A replica is evicted only if a quorum of the other replicas is healthier
  *      than it is. The leader makes this decision, or the next replica if the
  *      leader is the one in trouble. A replica may also evict itself.
@@ -4381,10 +4385,10 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *   8. A restart begins a new epoch in all of the node's partitions, because
  *      the node may have lost records that it acknowledged. It has also
  *      forgotten its leases, so it waits as if it had just granted one.
- *   9. A view promotes less than a quorum of learners, and a leader accepts
- *      learners only if its log is verified, as defined below. Without these
- *      limits, new replicas could activate an epoch that none of the old
- *      replicas knows about.
+ *   9. The number of learners that one view promotes must be less than a
+ *      quorum. And a leader may accept learners only if its log is verified.
+ *      Without these limits, new replicas could activate an epoch that none of
+ *      the old replicas knows about.
  *
  * A log is verified when we know that it has every committed record. There are
  * two ways to know. Either the node has been a replica in an active epoch, or
@@ -4441,9 +4445,9 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *      evictions leave at least a quorum of them (rule 6). Some may lose R, in
  *      a crash or by starting a full resync. We assume that at least one of
  *      them, B, does not.
- *   4. A log is verified, or an epoch activated, only after all replicas have
- *      been compared (rule 1). The winning log is at least as up to date as
- *      B's, so it ends at R or at a later record.
+ *   4. Before a log is verified or an epoch is activated, the leader compares
+ *      all replicas' logs (rule 1). The most up-to-date log wins. It is at
+ *      least as up to date as B's, so it ends at R or at a later record.
  *   5. Consider the leader that wrote the winning log's last record. If it led
  *      R's epoch, it had R. If it led a later epoch, it had R by induction.
  *      Logs are copied from the leader without gaps, so the winning log has R
@@ -4462,10 +4466,10 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *      So no old replica has joined a later epoch (rules 4 and 8).
  *   3. The view that ends E promotes less than a quorum (rule 9), and a replica
  *      set keeps a quorum (rule 6). So the new set contains an old replica.
- *   4. Later views cannot get rid of the old replicas either, because that
- *      takes more learners. An old leader accepts no learner before it joins
- *      the epoch. A new leader accepts none before its log is verified, which
- *      takes a FETCH from an old replica that has joined.
+ *   4. To replace that old replica too, a later view would have to promote more
+ *      learners. But no leader can accept one. An old replica that leads would
+ *      first have to join the epoch. A new replica that leads would first have
+ *      to verify its log, which takes a FETCH from the old replica.
  *   5. An epoch becomes active only when all of its replicas have joined it. So
  *      no epoch after E is active, and no write has been committed in one.
  *
@@ -4484,8 +4488,8 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *   - Without -sync always, a power failure on several replicas at once can
  *     lose the commits since their last sync.
  *   - Reads may be stale for up to a second if clock rates differ by more than
- *     10%, or if a firewall rejects connections to a live node, which we then
- *     believe to have exited.
+ *     10%, if a machine is suspended, or if a firewall rejects connections to a
+ *     live node, which we then believe to have exited.
  *   - A failed replica cannot be evicted while etcd is down or while less than
  *     a quorum is healthy, so its partition stays unavailable. An operator can
  *     override the quorum with ?force, at the risk of losing data.
@@ -5086,9 +5090,9 @@ static bool leader_can_accept_fetch(struct partition *partition, unsigned slot,
     if (progress == NULL)
         return partition->leader.follower_count < FOLLOWERS_MAX;
 
-    /* Rule 5. A FETCH for an earlier version means that the follower is about
-     * to discard a broken log. We do not allow that once it has caught up,
-     * because we may already have proposed a view that promotes it. */
+    /* Rule 5. A FETCH for less than the follower has acknowledged means that it
+     * is about to discard a broken log. We do not allow that once it has caught
+     * up, because we may already have proposed a view that promotes it. */
     bool has_regressed = message->fetch.last_version < progress->match_version;
     return !(progress->is_caught_up && has_regressed);
 }
@@ -5219,9 +5223,9 @@ static void handle_truncate(struct partition *partition,
 
     assert(!partition_is_leader(partition));
 
-    /* A leader that has compacted sends RETRY on its own. If we had just sent
-     * FETCH, we then send another and get two answers. Obeying the second one
-     * could remove records that we have already acknowledged. */
+    /* We can get two TRUNCATEs in a row if a RETRY from leader_move_streams()
+     * crosses our FETCH, because we then send FETCH twice. The second one must
+     * not remove records that we have acknowledged since the first. */
     if (follower->state != FOLLOWER_HANDSHAKE) {
         follower_restart(follower, follower->next_fetch_at);
         return;
@@ -5292,10 +5296,10 @@ static bool leader_expects_ack(const struct partition *partition,
 /* Bring the followers up to date and commit what they have.
  *
  * Replicas get our log only once we know that it is the most up to date. If it
- * is not, the next view changes the leader. Learners do not have to wait, since
- * we accepted them only after verifying our log. They must not wait, because a
- * missing replica may never send FETCH. Promoting a learner is then the only
- * way to regain a quorum. */
+ * is not, the next view changes the leader. Learners get the log even before
+ * that, since we accepted them only after verifying it. If a replica is gone
+ * for good and never sends FETCH, promoting a learner is the only way to regain
+ * a quorum. */
 static void leader_step(struct partition *partition) {
     struct leader *leader = &partition->leader;
     bool has_best_log =
@@ -5638,8 +5642,7 @@ static bool compaction_copy_batch(struct compaction *compaction,
 }
 
 /* Return true if we must wait for the horizon to become durable on the
- * replicas. A leader without followers need not, since it syncs its copy
- * anyway. */
+ * replicas. A leader without followers has no other disk to wait for. */
 static bool compaction_awaits_replicas(const struct compaction *compaction) {
     const struct partition *partition = compaction->partition;
 
@@ -5935,10 +5938,11 @@ static void view_announce_changes(const struct view *old) {
  * and the same four steps move the partitions to them.
  */
 
-/* Promotions wait this long after a view, so that one view can include many. */
+/* Promotions wait this long after our last call to etcd, so that one view can
+ * include many of them. */
 #define PROMOTE_BATCH_MS 200
 
-/* A partition must be stuck for this long before we replace its leader. */
+/* After a change of state, we wait this long before we demote a replica. */
 #define DEMOTE_DELAY_MS 1000
 
 /* A partition must be active for this long before we apply the ring's order. */
@@ -5970,8 +5974,9 @@ static bool partition_can_rebalance(const struct partition *partition) {
            node->now > partition->state_since + REBALANCE_DELAY_MS;
 }
 
-/* Return true if commits are waiting for a learner (rule 5). We then end the
- * epoch even if we cannot promote the learner, or it could block writes. */
+/* Return true if commits are waiting for a learner (rule 5). We must then end
+ * the epoch even if we cannot promote the learner, because it might otherwise
+ * block writes forever. */
 static bool partition_has_caught_up_learner(const struct partition *partition) {
     const struct leader *leader = &partition->leader;
 
@@ -6058,8 +6063,8 @@ static void plan_evictions(struct partition *partition,
 
 /* Return true if an unreachable replica that we cannot evict should move to the
  * back. The partition then has a live leader, from which a learner can catch up
- * and restore the quorum. The delay keeps two nodes that cannot reach each
- * other from demoting one another all the time. */
+ * and restore the quorum. Without DEMOTE_DELAY_MS, two nodes that cannot reach
+ * each other would demote one another in quick succession. */
 static bool replica_needs_demotion(const struct partition *partition,
                                    unsigned slot) {
     return peer_is_unreachable(slot) &&
@@ -6090,9 +6095,9 @@ static bool replica_precedes(const struct partition *partition, unsigned a,
         if (a_declines != b_declines)
             return b_declines;
 
-        /* A corrupt log makes a node decline all of its partitions. If both
-         * nodes decline, it matters whose log is corrupt in this one, and we
-         * know only ours. */
+        /* A node with one corrupt log declines to lead any partition. If both
+         * nodes decline, we go behind the other one only where our own log is
+         * corrupt. */
         if (a_declines && partition->log.is_corrupt &&
             (a == node->my_slot || b == node->my_slot))
             return b == node->my_slot;
@@ -6172,8 +6177,8 @@ static void plan_replica_set(struct partition *partition,
         plan_forced_takeover(partition, next);
         return;
     }
-    /* We could not join a new epoch yet, so there is no point in starting
-     * one. */
+    /* Until these leases have expired, we would be unable to join a new
+     * epoch. */
     if (node->now < node->untracked_leases_until)
         return;
 
@@ -6231,10 +6236,10 @@ static void NORETURN exit_duplicate_member(const struct member *other) {
         other->name, other->host, other->port);
 }
 
-/* Add this process to the view. Two kinds of member may be in our way: our own
- * previous incarnation, whose slot we take over, and a node with our name but
- * another directory, which we replace. Both must be unreachable. Exit if one of
- * them replies, and return false while we do not know. */
+/* Add this process to the view. If our previous incarnation is a member, we
+ * take over its slot. If a member has our name but another directory, we
+ * decommission it. In both cases, that member must be unreachable. Exit if it
+ * replies, and return false while we do not know. */
 static bool plan_join(struct view *next) {
     unsigned my_slot = view_find_directory(next, node->self.directory_id);
 
@@ -6427,8 +6432,8 @@ static void peer_reset(unsigned slot, const struct view *old) {
             conn_close(node->loop.conns[i]);
 
     /* Rule 4. The previous process may still be using its lease to serve reads.
-     * We can rule that out if it has exited, or if it had adopted a view that
-     * gave it no partitions. */
+     * We can rule that out if it has exited, or if it had adopted `old` and
+     * that view gave it no partitions. */
     bool knew_it_was_idle = old != NULL && peer->view_number >= old->number &&
                             !view_has_replicas_on(old, slot);
     if (!peer->has_exited && !knew_it_was_idle)
@@ -6835,7 +6840,7 @@ static void view_step(struct etcd *etcd) {
     if (etcd->is_calling)
         return;
 
-    /* While etcd is down, we call it no more often than we poll. */
+    /* While etcd is down, proposals also wait for the retry timer. */
     bool is_poll_due = node->now >= etcd->next_poll_at;
     if (etcd->is_down && !is_poll_due)
         return;
@@ -6899,7 +6904,7 @@ static void view_step(struct etcd *etcd) {
 /* We do not forward a request that has less time left than this. */
 #define FORWARD_MIN_LEFT_MS 200
 
-#define CORRUPT_ATTEMPTS_MAX (2 * REPLICA_SET_MAX) /* Each replica twice. */
+#define CORRUPT_ATTEMPTS_MAX (2 * REPLICA_SET_MAX) /* Then we report 500. */
 #define TRANSFER_PAUSE_MS    200 /* Writes wait this long for a new leader. */
 #define SWEEP_BUDGET_MS      200 /* Time for disk reads in one iteration. */
 #define BULK_MIN_BYTES       (64 * KIB) /* A larger value is a bulk transfer. */
@@ -6979,8 +6984,9 @@ static void request_fail(struct request *request, enum error error,
                                     .body = slice_of(message)});
 }
 
-/* Return true if disk reads have taken so long that they could delay
- * heartbeats. The remaining requests then wait for the next iteration. */
+/* Return true if this sweep has taken so long, usually because of disk reads,
+ * that it could delay heartbeats. The remaining requests then wait for the next
+ * iteration. */
 static bool requests_are_over_budget(void) {
     return now_ms() > node->requests.sweep_started_at + SWEEP_BUDGET_MS;
 }
@@ -7233,8 +7239,8 @@ static void request_forward(struct request *request, unsigned slot) {
     if (peer_is_unreachable(slot) || link == NULL || !link->is_established)
         return;
 
-    /* A peer that has never granted us a lease may not know yet that we have
-     * joined. It would close the link, and a write would end with 504. */
+    /* A peer that has never granted us a lease may not know yet that we are a
+     * member. It would close the link, and a write would end with 504. */
     if (node->peers[slot].lease_held_until == 0)
         return;
 
@@ -9627,8 +9633,8 @@ static enum identity_state identity_parse(const char *text, unsigned *format) {
     return IDENTITY_NONE;
 }
 
-/* Draw the settings for a new cluster. If one exists, its view overrides
- * them. */
+/* Choose the settings of the cluster that we might create. If we join an
+ * existing cluster instead, its view overrides them. */
 static void cluster_generate(struct cluster *cluster,
                              const struct flags *flags) {
     cluster->id = random_id();
