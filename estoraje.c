@@ -349,7 +349,7 @@ struct partition {
     /* This process has established that the log contains every committed
      * record, so the log may be copied to learners. */
     bool is_log_verified;
-    bool has_been_active; /* At any time since this process started. */
+    bool has_been_active; /* This process has seen an active epoch. */
 
     /* The remaining fields are reset for every epoch. */
     enum partition_state state;
@@ -4916,6 +4916,7 @@ static void handle_commit(struct partition *partition,
 
     if (partition->follower.state != FOLLOWER_STREAMING)
         return; /* It was sent before our latest FETCH arrived. */
+    partition->has_been_active = true; /* A learner learns this here. */
     partition->durable_version = message->commit.durable_version;
     partition_request_sync(partition, message->commit.sync_request_version);
 

@@ -1,0 +1,65 @@
+/*
+ * A node that has just started does not evict anyone for a while, in case the
+ * whole cluster is booting. That must not delay failover in a running cluster.
+ * The critical moment lasts only milliseconds, so these tests set it up by
+ * calling the server's functions.
+ */
+#define main estoraje_main
+#include "../../estoraje.c"
+#undef main
+
+#include <setjmp.h>
+
+#include <cmocka.h>
+
+/* We are in slot 0, and the node in slot 2 has exited. */
+static const struct replica_set without_us = {7, 2, {1, 2}};
+static const struct replica_set led_by_us = {8, 3, {0, 1, 2}};
+
+static int set_up_started_node(void **state) {
+    static struct node local_node;
+    static struct view view;
+
+    (void)state;
+    node = &local_node;
+    node->view = &view;
+    node->cluster.replication_factor = 3;
+    node->peers[2].has_exited = true;
+    return 0;
+}
+
+/* Return how many replicas remain if we become the leader and plan a view. */
+static unsigned replicas_after_evictions(struct partition *partition) {
+    struct replica_set next = led_by_us;
+
+    partition->replicas = &led_by_us;
+    partition_begin_epoch(partition);
+    plan_evictions(partition, &next);
+    return next.count;
+}
+
+static void test_booting_node_waits_for_a_missing_replica(void **state) {
+    struct partition partition = {0};
+
+    (void)state;
+    assert_int_equal(replicas_after_evictions(&partition), 3);
+}
+
+static void test_promoted_learner_evicts_at_once(void **state) {
+    struct partition partition = {.replicas = &without_us,
+                                  .follower.state = FOLLOWER_STREAMING};
+    const struct message commit = {.type = MESSAGE_COMMIT};
+
+    (void)state;
+    handle_commit(&partition, &commit);
+    assert_int_equal(replicas_after_evictions(&partition), 2);
+}
+
+int main(void) {
+    const struct CMUnitTest tests[] = {
+        cmocka_unit_test(test_booting_node_waits_for_a_missing_replica),
+        cmocka_unit_test(test_promoted_learner_evicts_at_once),
+    };
+
+    return cmocka_run_group_tests(tests, set_up_started_node, NULL);
+}
