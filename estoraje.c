@@ -9734,11 +9734,14 @@ static void log_dump(const char *path) {
     struct log_header header;
     struct record record;
 
-    if (log_read_header(log.fd, &header) != LOG_HEADER_VALID)
+    enum log_header_result result = log_read_header(log.fd, &header);
+    log.size = (uint64_t)lseek(log.fd, 0, SEEK_END);
+    if (result == LOG_HEADER_MAGIC_ONLY || log.size == 0)
+        return; /* The log has no records. */
+    if (result != LOG_HEADER_VALID)
         exit_with(EXIT_FAILURE, "%s is unreadable or is not an estoraje log",
                   path);
     node->cluster.id = header.cluster_id;
-    log.size = (uint64_t)lseek(log.fd, 0, SEEK_END);
 
     struct scan scan = scan_begin(&log, LOG_HEADER_SIZE, &node->read_buffer);
     while (scan_next(&scan, WHOLE_RECORD, &record)) {

@@ -213,9 +213,25 @@ static void test_dump_prints_one_line_per_record(void **state) {
     check(text_count(dump.out, "some/key") == 2, "%s", dump.out);
 }
 
+static void test_dump_of_an_empty_log_prints_nothing(void **state) {
+    struct server *node = server_new("node");
+    struct command_result dump;
+
+    (void)state;
+    server_add_args(node, "-port 0 -peerPort 0");
+    server_start(node);
+    server_wait_ready(node);
+    server_stop(node);
+
+    run_command(&dump, "%s -dump %s", sandbox.binary, log_file_path(node, 0));
+    check(dump.exit_code == 0, "exit code %d: %s", dump.exit_code, dump.err);
+    check(dump.out[0] == '\0', "%s", dump.out);
+}
+
 int main(void) {
     const struct CMUnitTest tests[] = {
         isolated_test(test_torn_write_is_discarded),
+        isolated_test(test_dump_of_an_empty_log_prints_nothing),
         isolated_test(test_acknowledged_writes_survive_kill_and_live_copy),
         isolated_test(test_dump_prints_one_line_per_record),
     };
