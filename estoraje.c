@@ -37,13 +37,14 @@
  *     HTTP parser                   request lines, headers and ranges
  *     Connections                   sockets, and the messages between nodes
  *     Cluster view                  the members and replica sets, as text
- *     Saved state                   the files "node" and "view"
+ *     Saved state                   the node's identity and its latest view
  *   * Heartbeats and leases         links, failure detection and leases
  *   * Replication                   the protocol and why it is safe
  *   * Compaction                    reclaiming disk space
  *     View summaries                telling the operator what has changed
  *   * Reconfiguration               planning and adopting the next view
- *     etcd                          compare-and-swap on the view
+ *     etcd client                   compare-and-swap on the view
+ *   * etcd                          how the nodes run etcd and replace it
  *   * Request processing            reads, writes, listings and forwarding
  *     HTTP responses                status lines, headers and error responses
  *     Large values                  chunks, manifests and their removal
@@ -51,7 +52,7 @@
  *     Clients                       from a request's bytes to its response
  *     Command line                  flags and their validation
  *     Data directory                the node's identity, -dump and -salvage
- *     Startup                       the etcd sidecar, ports and threads
+ *     Startup                       ports, signals and threads
  *     Event loop                    timers, poll() and shutdown
  *
  * WHERE TO LOOK
@@ -62,6 +63,7 @@
  *   A node fails              node_health(), plan_evictions()
  *   A node joins or returns   plan_join(), handle_fetch(), plan_promotions()
  *   A node is removed         admin_decommission(), plan_members()
+ *   etcd moves or is lost     plan_seal(), etcd_force_restart()
  *   A node stops              shutdown_step(), replica_precedes()
  *   A record is corrupt       log_mark_corrupt(), local_log_has_failed()
  *   A disk is full            disk_check_space(), partition_find_full_disk()
@@ -95,7 +97,7 @@
 #include "ring.h"
 
 #define PROGRAM_VERSION "2.0"
-#define PEER_PROTOCOL   1
+#define PEER_PROTOCOL   2
 #define DISK_FORMAT     3
 
 /* The previous format. We upgrade such a directory when we open it, and can
@@ -114,14 +116,15 @@
 #define LIST_LIMIT_MAX   10000      /* Keys on one page of a listing. */
 #define NODE_NAME_MAX    64
 #define HOST_MAX         255
+#define PORT_MAX         65535
 #define NODES_MAX        RING_MEMBERS_MAX
 #define ETCD_SERVERS_MAX 16
 
 /* Internal limits. */
 #define REPLICA_SET_MAX   16 /* Replicas plus learners of one partition. */
 #define FOLLOWERS_MAX     (REPLICA_SET_MAX - 1)
-#define MESSAGE_TEXT_MAX  250 /* An error message, including its NUL. */
-#define DETAIL_TEXT_MAX   200 /* The variable part of that message. */
+#define MESSAGE_TEXT_MAX  400 /* An error message, including its NUL. */
+#define DETAIL_TEXT_MAX   350 /* The variable part of that message. */
 #define MISMATCH_TEXT_MAX 100
 #define STATUS_LIMIT      600        /* Every HTTP status is lower than this. */
 #define READ_SIZE         (64 * KIB) /* One read from a socket or a log. */
@@ -379,6 +382,22 @@ struct member {
     char host[HOST_MAX + 1]; /* IPv6 addresses are bracketed, as in URLs. */
     unsigned port, peer_port;
     enum member_status status;
+    unsigned etcd_port; /* Where it would run etcd, or 0 if it cannot. */
+};
+
+/* A node that runs etcd. It is listed with an address of its own, because it
+ * may leave the cluster or move before its etcd is replaced. */
+struct etcd_member {
+    uint64_t directory_id;
+    char host[HOST_MAX + 1];
+    unsigned port; /* For etcd's clients. Its peers use the next port. */
+};
+
+/* The members of one generation of etcd; see the chapter "etcd". */
+struct etcd_group {
+    uint64_t generation; /* The number of the view that introduced them. */
+    unsigned count;      /* 0 in generation 0. */
+    struct etcd_member members[ETCD_SERVERS_MAX];
 };
 
 /* The replicas of one partition. A new epoch begins whenever their membership
@@ -400,8 +419,10 @@ struct cluster {
 struct view {
     uint64_t number; /* Incremented by every change. */
     struct cluster cluster;
+    struct etcd_group etcd;
     struct member members[NODES_MAX];                     /* By slot. */
     struct replica_set replica_sets[RING_PARTITIONS_MAX]; /* By partition. */
+    struct buf text; /* What it was parsed from. A proposal has no text. */
 };
 
 /* Where the partitions ought to be, as computed by ring.c from the members. The
@@ -466,11 +487,13 @@ enum error {
     ERR_ISOLATED,
     ERR_STOPPING,
 
-    /* A node cannot be decommissioned. */
+    /* An administrative request cannot be carried out. */
     ERR_BAD_SECRET,
     ERR_UNKNOWN_NODE,
     ERR_LAST_NODE,
-    ERR_NODE_HAS_DATA
+    ERR_NODE_HAS_DATA,
+    ERR_ETCD_WORKS,
+    ERR_CANNOT_RUN_ETCD
 };
 
 /* ---- Connections. */
@@ -507,7 +530,8 @@ enum route {
     ROUTE_LISTING,
     ROUTE_PAGE,
     ROUTE_REPLICAS,
-    ROUTE_DECOMMISSION
+    ROUTE_DECOMMISSION,
+    ROUTE_ETCD_RESTART
 };
 
 enum client_state {
@@ -565,6 +589,7 @@ struct remote {
     enum link_kind link_kind;
     unsigned slot;        /* NO_SLOT if that node is not in our view. */
     uint64_t incarnation; /* On an inbound link, set once HELLO has arrived. */
+    uint64_t sent_view_number; /* The latest view that we sent on this link. */
 };
 
 enum conn_kind {
@@ -697,7 +722,7 @@ struct request {
 /* The command line; see flag_table. */
 struct flags {
     const char *name, *host, *listen, *zone, *data_path;
-    const char *initial_cluster, *etcd;
+    const char *initial_cluster, *join, *etcd;
     const char *sync, *secret_file, *dump;
     uint64_t port, peer_port, max_value;
     uint64_t replicas, partitions; /* 0 if not given. */
@@ -737,45 +762,65 @@ struct compaction {
 
 /* The state of "Reconfiguration". */
 struct planner {
-    struct view *proposal;  /* What we think the next view should be. */
+    struct view proposal;   /* What we think the next view should be. */
     uint64_t promote_after; /* Delays promotions in order to batch them. */
+    uint64_t found_after;   /* We do not found a cluster before this time. */
     uint64_t members_changed_at;
+    const char *join_obstacle; /* Why we are waiting to join, or NULL. */
 };
 
-enum etcd_problem {
-    ETCD_OK,
-    ETCD_UNREACHABLE,
-    ETCD_TIMEOUT,
-    ETCD_BAD_RESPONSE,
-    ETCD_VIEW_MISSING
-};
-
+/* An address that the etcd client calls. */
 struct etcd_server {
     struct endpoint endpoint;
-    enum etcd_problem problem;
+    uint64_t grace_end_runtime;    /* Earlier failures are not reported. */
+    char problem[DETAIL_TEXT_MAX]; /* Empty while the server works. */
+};
+
+enum etcd_call {
+    CALL_NONE,
+    CALL_POLL,    /* Read the view. */
+    CALL_SWAP,    /* Try to replace the view with planner.proposal. */
+    CALL_DISCOVER /* Ask the node in -join where etcd is. */
 };
 
 /* Our client for etcd, which makes one call at a time. */
 struct etcd {
+    uint64_t generation; /* The generation that `servers` belong to. */
     struct etcd_server servers[ETCD_SERVERS_MAX];
-    unsigned server_count; /* 0 on a standalone node. */
-    unsigned current;      /* The server of the latest call. */
+    unsigned server_count;
+    unsigned next_server; /* A round-robin cursor. */
+    struct etcd_server join_node;
+
+    /* The current call, or else the latest one. */
+    enum etcd_call call;
+    struct etcd_server *server;
     struct conn *conn;
-    bool is_calling;
-    bool is_swap; /* The latest call tries to change the view. */
     uint64_t call_started_runtime;
-    uint64_t next_poll_at;
-    bool is_failing;                /* The latest call failed. */
-    uint64_t first_failure_runtime; /* Of the current series of failures. */
-    bool is_down;           /* Every call has failed for ETCD_OUTAGE_MS. */
-    uint64_t view_revision; /* etcd's own version number for the view. */
+    uint64_t call_view_number; /* Our view when the call started. */
+
+    /* The results so far. */
+    struct buf stored_text; /* What etcd held, or empty if no view. */
+
+    unsigned empty_count;          /* Consecutive calls that found no view. */
+    char problem[DETAIL_TEXT_MAX]; /* Empty if the latest call succeeded. */
+    uint64_t grace_end_runtime;    /* A later failure means that it is down. */
+    bool is_down;
+
+    uint64_t retry_at, next_poll_at, next_discovery_at;
+    bool must_overwrite; /* An operator has used ?force on an external etcd. */
 };
 
-/* The etcd process that this node runs, if any. */
+/* The etcd process that this node runs, if it is an etcd member. */
 struct sidecar {
-    unsigned server; /* Its index in etcd.servers. */
-    pid_t pid;
-    int lifeline_fd; /* The sidecar is killed when this pipe is closed. */
+    bool can_run; /* etcd is installed, and we do not use an external one. */
+    char bind_host[HOST_MAX + 1];
+    char directory[32]; /* Its data directory in the current generation. */
+    struct etcd_server *server; /* NULL unless we are an etcd member. */
+    pid_t pid;                  /* 0 unless the process is running. */
+    int lifeline_fd;            /* Closing this pipe kills the process. */
+    uint64_t down_since;
+    unsigned start_count; /* Attempts to start it in this generation. */
+    unsigned start_limit; /* After this many, we ask for a new generation. */
 };
 
 /* Jobs travel as pointers through two pipes. Whichever thread has read the
@@ -823,12 +868,14 @@ struct node {
     struct flags flags;
     char secret[256]; /* The contents of -secretFile. */
     bool sync_always;
+    bool is_clustered; /* We were given -initialCluster, -join or -etcd. */
     uint64_t random_key[2], random_counter;
     uint64_t now; /* The time at which the current iteration began. */
 
     /* A second clock, which nearly stands still while this process is paused or
      * starved of CPU time. Timeouts that judge a peer, a link, etcd or the disk
-     * use it, so that we do not blame them for our own delays. */
+     * use it, so that we do not blame them for our own delays. It starts once
+     * the logs have been recovered. */
     uint64_t runtime;
 
     /* Our identity, most of which is kept in the file "node". */
@@ -912,7 +959,7 @@ static bool node_is_stopping(void) {
 }
 
 static bool node_is_standalone(void) {
-    return node->etcd.server_count == 0;
+    return !node->is_clustered;
 }
 
 /* Return true if the data directory has a file for every log, and may have
@@ -1258,6 +1305,12 @@ static struct slice buf_slice(const struct buf *buf) {
     return slice_skip((struct slice){buf->data, buf->len}, buf->consumed);
 }
 
+/* Return the contents as a string, which is valid until the buffer changes. */
+static char *buf_string(struct buf *buf) {
+    *buf_reserve(buf, 1) = '\0';
+    return (char *)buf->data;
+}
+
 /* Reclaim the space of the consumed bytes. We move the pending bytes to the
  * front only if they are the smaller part. A large empty buffer is freed, since
  * thousands of clients may be idle. */
@@ -1363,9 +1416,7 @@ static const struct {
 
     [ERR_READING_LOGS] = {503,
                           "this node is still reading its logs; retry later"},
-    [ERR_NOT_A_MEMBER] = {503,
-                          "this node has not joined the cluster yet; retry "
-                          "later, and check its log if this persists"},
+    [ERR_NOT_A_MEMBER] = {503, "this node has not joined the cluster yet: %s"},
     [ERR_CATCHING_UP] = {503, "this node is still catching up; retry later"},
     [ERR_ISOLATED] = {503,
                       "this node cannot reach enough replicas to serve any "
@@ -1378,10 +1429,16 @@ static const struct {
         {404, "no node has that name; /_cluster_status lists the nodes"},
     [ERR_LAST_NODE] =
         {409, "no other live node could take over its data; add a node first"},
-    [ERR_NODE_HAS_DATA] = {409,
-                           "the node is unreachable but is still a replica; "
-                           "start it again, or retry after it has been evicted "
-                           "(?force removes it anyway, and may lose data)"},
+    [ERR_NODE_HAS_DATA] =
+        {409, "the node is unreachable, and too few other replicas of its data "
+              "are running; start them or the node (?force removes it anyway, "
+              "and may lose data)"},
+    [ERR_ETCD_WORKS] = {409,
+                        "etcd is working, or was working less than 5 seconds "
+                        "ago; this request is only for an etcd that is lost"},
+    [ERR_CANNOT_RUN_ETCD] = {409,
+                             "etcd is not installed on this node; install it "
+                             "and restart the node, or use another node"},
 };
 
 /* Write the message for an error. `detail` is the node name or the limit that
@@ -3294,6 +3351,36 @@ static struct conn *endpoint_connect(struct endpoint *endpoint,
     return conn;
 }
 
+/* Return a host's first address. This can block; see endpoint_resolve(). */
+static struct endpoint endpoint_lookup(const char *host, unsigned port) {
+    struct endpoint endpoint = {.port = port};
+
+    snprintf(endpoint.host, sizeof endpoint.host, "%s", host);
+    endpoint_resolve(&endpoint, 0);
+    return endpoint;
+}
+
+/* Return a socket that is bound to a host and port, or -1 with errno set. A
+ * socket on "::" serves IPv4 as well. */
+static int socket_bind(const char *host, unsigned port) {
+    struct endpoint endpoint = endpoint_lookup(host, port);
+    struct sockaddr *address = (struct sockaddr *)&endpoint.address;
+    int enabled = 1, disabled = 0;
+
+    errno = EADDRNOTAVAIL;
+    if (endpoint.address_len == 0)
+        return -1;
+    int fd = socket(address->sa_family, SOCK_STREAM, 0);
+    if (fd < 0)
+        return -1;
+    setsockopt(fd, SOL_SOCKET, SO_REUSEADDR, &enabled, sizeof enabled);
+    setsockopt(fd, IPPROTO_IPV6, IPV6_V6ONLY, &disabled, sizeof disabled);
+    if (bind(fd, address, endpoint.address_len) == 0)
+        return fd;
+    close(fd);
+    return -1;
+}
+
 #define FILE_LIMIT_MAX 1000000
 #define SPARE_FDS      64 /* For pipes, small files and SPARE_LINKS. */
 #define SPARE_LINKS    32 /* Links may exceed loop.conn_limit by this. */
@@ -3376,7 +3463,10 @@ struct message {
         unsigned partition_id;
         unsigned link_kind; /* HELLO uses the same bytes for this. */
     };
-    uint64_t epoch;
+    union {
+        uint64_t epoch;
+        uint64_t view_number; /* HELLO and VIEW use the same bytes for this. */
+    };
     union {
         uint64_t args[MESSAGE_ARGS]; /* Only for encoding and decoding. */
         struct {
@@ -3388,9 +3478,7 @@ struct message {
         struct {
             uint64_t heartbeat_sent_at, view_number, flags;
         } reply;
-        struct {
-            uint64_t etcd_revision;
-        } view;
+
         struct {
             uint64_t last_version;
         } fetch;
@@ -3472,8 +3560,10 @@ static enum parse_result message_receive(struct conn *link,
  * The same text is stored in etcd, sent between nodes and saved in the file
  * "view":
  *
- *   estoraje 2 CLUSTER_ID HASH_KEY_1 HASH_KEY_2 REPLICAS PARTITIONS NUMBER
- *   node SLOT DIRECTORY_ID INCARNATION NAME HOST PORT PEER_PORT ZONE STATUS
+ *   estoraje 3 CLUSTER_ID HASH_KEY_1 HASH_KEY_2 REPLICAS PARTITIONS NUMBER
+ *   etcd GENERATION DIRECTORY HOST PORT
+ *   ...                      one such line for each etcd member
+ *   node SLOT DIRECTORY INCARNATION NAME HOST PORT PEER_PORT ZONE STATUS ETCD
  *   ...                      one such line for each member
  *   EPOCH SLOT SLOT SLOT
  *   ...                      one such line for each partition, leader first
@@ -3495,6 +3585,12 @@ static bool member_exists(const struct member *member) {
 
 static bool member_is_leaving(const struct member *member) {
     return member->status == MEMBER_LEAVING || member->status == MEMBER_FORCED;
+}
+
+/* Return true if a member used the address at which we are listening now. */
+static bool member_has_our_address(const struct member *member) {
+    return strcmp(member->host, node->self.host) == 0 &&
+           member->peer_port == node->self.peer_port;
 }
 
 static const char *member_name(unsigned slot) {
@@ -3542,6 +3638,14 @@ static bool replica_set_contains(const struct replica_set *set, unsigned slot) {
 static bool replica_set_equals(const struct replica_set *set,
                                const uint8_t *slots, unsigned count) {
     return set->count == count && memcmp(set->slots, slots, count) == 0;
+}
+
+static bool view_has_etcd_on(const struct view *view,
+                             const struct member *member) {
+    for (unsigned i = 0; i < view->etcd.count; i++)
+        if (view->etcd.members[i].directory_id == member->directory_id)
+            return true;
+    return false;
 }
 
 static bool view_has_replicas_on(const struct view *view, unsigned slot) {
@@ -3599,7 +3703,8 @@ static void ring_compute(struct ring *ring, const struct view *view) {
 
 /* ---- The text format. */
 
-#define VIEW_FORMAT 2
+/* We also read format 2, which says nothing about etcd. */
+#define VIEW_FORMAT 3
 
 /* Append the words with which both a view and the file "node" begin. */
 static void cluster_format(struct buf *out, unsigned format,
@@ -3636,15 +3741,23 @@ static bool cluster_equals(const struct cluster *a, const struct cluster *b) {
 static void view_format(struct buf *out, const struct view *view) {
     cluster_format(out, VIEW_FORMAT, &view->cluster);
     buf_printf(out, "%" PRIu64 "\n", view->number);
+    for (unsigned i = 0; i < view->etcd.count; i++) {
+        const struct etcd_member *member = &view->etcd.members[i];
+
+        buf_printf(out, "etcd %" PRIu64 " %" PRIx64 " %s %u\n",
+                   view->etcd.generation, member->directory_id, member->host,
+                   member->port);
+    }
     for (unsigned slot = 0; slot < NODES_MAX; slot++) {
         const struct member *member = &view->members[slot];
 
         if (!member_exists(member))
             continue;
-        buf_printf(out, "node %u %" PRIx64 " %" PRIx64 " %s %s %u %u %s %s\n",
-                   slot, member->directory_id, member->incarnation,
-                   member->name, member->host, member->port, member->peer_port,
-                   member->zone, member_status_names[member->status]);
+        buf_printf(
+            out, "node %u %" PRIx64 " %" PRIx64 " %s %s %u %u %s %s %u\n", slot,
+            member->directory_id, member->incarnation, member->name,
+            member->host, member->port, member->peer_port, member->zone,
+            member_status_names[member->status], member->etcd_port);
     }
     for (unsigned i = 0; i < view->cluster.partition_count; i++) {
         const struct replica_set *set = &view->replica_sets[i];
@@ -3656,6 +3769,16 @@ static void view_format(struct buf *out, const struct view *view) {
     }
 }
 
+/* Parse an "etcd" line. Return false if it is malformed. */
+static bool etcd_member_parse(const char *line, struct etcd_group *group) {
+    if (group->count == ETCD_SERVERS_MAX)
+        return false;
+    struct etcd_member *member = &group->members[group->count++];
+    return sscanf(line, "etcd %" SCNu64 " %" SCNx64 " %255s %u",
+                  &group->generation, &member->directory_id, member->host,
+                  &member->port) == 4;
+}
+
 /* Parse a "node" line into its slot. Return false if it is malformed. */
 static bool member_parse(const char *line, struct view *view) {
     struct member member;
@@ -3664,10 +3787,12 @@ static bool member_parse(const char *line, struct view *view) {
 
     memset(&member, 0, sizeof member); /* Members are compared with memcmp(). */
     int fields = sscanf(
-        line, "node %u %" SCNx64 " %" SCNx64 " %64s %255s %u %u %255s %15s",
+        line,
+        "node %u %" SCNx64 " %" SCNx64 " %64s %255s %u %u %255s %15s%*[ ]%u",
         &slot, &member.directory_id, &member.incarnation, member.name,
-        member.host, &member.port, &member.peer_port, member.zone, status);
-    if (fields != 9 || slot >= NODES_MAX)
+        member.host, &member.port, &member.peer_port, member.zone, status,
+        &member.etcd_port);
+    if (fields < 9 || slot >= NODES_MAX)
         return false;
 
     for (unsigned i = 0; i < ARRAY_LENGTH(member_status_names); i++) {
@@ -3707,14 +3832,16 @@ static bool view_parse_string(const char *text, struct view *view) {
     unsigned format = 0, set_count = 0;
 
     text += cluster_parse(text, &format, &view->cluster);
-    if (format != VIEW_FORMAT || !cluster_is_valid(&view->cluster))
+    if (format > VIEW_FORMAT || !cluster_is_valid(&view->cluster))
         return false;
     if (sscanf(text, "%" SCNu64, &view->number) != 1)
         return false;
     for (const char *line = next_line(text); line; line = next_line(line)) {
         bool is_valid = false;
 
-        if (line[0] == 'n')
+        if (line[0] == 'e')
+            is_valid = etcd_member_parse(line, &view->etcd);
+        else if (line[0] == 'n')
             is_valid = member_parse(line, view);
         else if (set_count < view->cluster.partition_count)
             is_valid =
@@ -3725,47 +3852,126 @@ static bool view_parse_string(const char *text, struct view *view) {
     return set_count == view->cluster.partition_count;
 }
 
+static void view_free(struct view *view) {
+    if (view != NULL)
+        buf_free(&view->text);
+    free(view);
+}
+
 /* Return a newly allocated view, or NULL if the text is malformed. */
 static struct view *view_parse(struct slice text) {
     struct view *view = xcalloc(1, sizeof *view);
-    struct buf string = {0};
 
-    buf_add_slice(&string, text);
-    *buf_extend(&string, 1) = '\0';
-    bool is_valid = view_parse_string((const char *)string.data, view);
-    buf_free(&string);
-    if (is_valid)
+    buf_add_slice(&view->text, text);
+    if (view_parse_string(buf_string(&view->text), view))
         return view;
-    free(view);
+    view_free(view);
     return NULL;
 }
 
 /* ---------------------------------------------------------------- Saved state
  *
- * Besides the logs, a node keeps two small files. The file "node" holds its
- * identity: which cluster the directory belongs to, and its directory id. It is
- * always synced, because the logs are useless without it. The file "view" is
- * only a copy for emergencies.
+ * Besides the logs, a node keeps three small text files. The last line of each
+ * is a checksum.
+ *
+ *   node          Our identity: the cluster that the directory belongs to, and
+ *                 its directory id. The logs are useless without this file.
+ *   view          Our latest view, from which we start after a restart. Views
+ *                 change too often to sync this file, so a power failure can
+ *                 destroy it.
+ *   view.synced   The fallback for that case. It is a view that may be older,
+ *                 but that includes this node and says where etcd runs.
  */
+
+#define ETCD_DIRECTORY_FORMAT "etcd-%" PRIu64 /* Ends with the generation. */
 
 static void NORETURN exit_cannot_write(const char *name, int error) {
     exit_with(EXIT_FAILURE, "cannot write %s/%s: %s", node->flags.data_path,
               name, strerror(error));
 }
 
-/* Save a copy of the view, with which an operator can restore a lost etcd. We
- * can do without it for a while, but exit if the disk has stopped working. */
-static void view_save(const struct view *view) {
-    struct buf text = {0};
+/* Read a small file into a buffer, which stays empty if that is impossible. */
+static void file_read(const char *name, struct buf *text) {
+    int fd = open(name, O_RDONLY | O_CLOEXEC);
 
-    view_format(&text, view);
-    int error = file_replace("view", buf_slice(&text), UNSYNCED);
-    buf_free(&text);
+    if (fd < 0)
+        return;
+    size_t size = min((uint64_t)lseek(fd, 0, SEEK_END), VIEW_TEXT_MAX);
+    text->len = file_read_at(fd, buf_reserve(text, size + 1), size, 0);
+    close(fd);
+}
+
+/* Replace a file with a text and its checksum. Return 0 or an errno. */
+static int state_file_write(const char *name, const struct buf *text,
+                            enum durability durability) {
+    struct buf contents = {0};
+
+    buf_add_slice(&contents, buf_slice(text));
+    buf_printf(&contents, "%" PRIx64 "\n", checksum(text->data, text->len, 0));
+    int error = file_replace(name, buf_slice(&contents), durability);
+    buf_free(&contents);
+    return error;
+}
+
+/* Read a file's text into an empty buffer, without the checksum. Return false
+ * if the file is missing or corrupt. */
+static bool state_file_read(const char *name, struct buf *text) {
+    file_read(name, text);
+
+    const char *start = buf_string(text), *last_line = start;
+    while (next_line(last_line) != NULL)
+        last_line = next_line(last_line);
+    size_t len = (size_t)(last_line - start);
+    if (strtoull(last_line, NULL, 16) != checksum(start, len, 0))
+        return false;
+    text->len = len;
+    return true;
+}
+
+/* Save the current view in a file. We can do without the file for a while, but
+ * exit if the disk has stopped working. */
+static void view_write_file(const char *name, enum durability durability) {
+    int error = state_file_write(name, &node->view->text, durability);
+
     if (is_out_of_space(error) || is_out_of_files(error))
-        server_log("warning", "cannot write %s/view: %s", node->flags.data_path,
-                   strerror(error));
+        server_log("warning", "cannot write %s/%s: %s", node->flags.data_path,
+                   name, strerror(error));
     else if (error != 0)
-        exit_cannot_write("view", error);
+        exit_cannot_write(name, error);
+}
+
+/* Return the view in a file, or NULL if the file is missing or corrupt. */
+static struct view *view_read_file(const char *name) {
+    struct buf text = {0};
+    struct view *view = NULL;
+
+    if (state_file_read(name, &text))
+        view = view_parse(buf_slice(&text));
+    buf_free(&text);
+    return view;
+}
+
+/* Create the empty data directory of our etcd member in a generation. */
+static void etcd_create_directory(uint64_t generation) {
+    char name[32];
+
+    snprintf(name, sizeof name, ETCD_DIRECTORY_FORMAT, generation);
+    mkdir(name, 0700);
+}
+
+/* Save the view that we have just adopted. `old` may be NULL. */
+static void view_save(const struct view *old) {
+    const struct view *view = node->view;
+    bool is_new_generation =
+        old != NULL && old->etcd.generation != view->etcd.generation;
+
+    /* The directory is created before the view is saved. So if it is missing
+     * later, it has been lost; see rule 4 in the chapter "etcd". */
+    if (is_new_generation && view_has_etcd_on(view, &node->self))
+        etcd_create_directory(view->etcd.generation);
+    if (is_new_generation || old == NULL || node->identity != IDENTITY_JOINED)
+        view_write_file("view.synced", SYNCED);
+    view_write_file("view", UNSYNCED);
 }
 
 static const char *const identity_words[] = {[IDENTITY_NEW] = "new",
@@ -3773,15 +3979,14 @@ static const char *const identity_words[] = {[IDENTITY_NEW] = "new",
                                              [IDENTITY_JOINED] = "joined"};
 
 /* Write the file "node", with the cluster's settings, our directory id and the
- * state. A second line holds a checksum. */
+ * state. */
 static void identity_save(enum identity_state state) {
     struct buf text = {0};
 
     cluster_format(&text, DISK_FORMAT, &node->cluster);
     buf_printf(&text, "%" PRIx64 " %s\n", node->self.directory_id,
                identity_words[state]);
-    buf_printf(&text, "%" PRIx64 "\n", checksum(text.data, text.len, 0));
-    int error = file_replace("node", buf_slice(&text), SYNCED);
+    int error = state_file_write("node", &text, SYNCED);
     buf_free(&text);
     if (error != 0)
         exit_cannot_write("node", error);
@@ -3847,8 +4052,9 @@ static void logs_create_files(void) {
  * up the lease first, provided that the two clocks run at the same rate to
  * within 10%. The clocks do not need to show the same time.
  *
- * Views. Heartbeats and replies carry the sender's view number. A node with an
- * outdated view is sent the current one, and gets no lease until it has it.
+ * Views. HELLO, heartbeats and replies carry the sender's view number. A node
+ * with an outdated view is sent the current one, and gets no lease until it has
+ * it.
  */
 
 #define HEARTBEAT_MS    200
@@ -4086,20 +4292,17 @@ static struct node_report report_decode(const struct message *message) {
 
 /* Record which view a peer has, and send it ours if ours is newer. */
 static void peer_exchange_views(struct conn *link, uint64_t peer_view_number) {
-    if (link->remote.slot != NO_SLOT)
-        node->peers[link->remote.slot].view_number = peer_view_number;
-    if (peer_view_number >= node->view->number)
-        return;
-    if (conn_unsent_bytes(link) >= OUTPUT_MAX)
-        return; /* We will try again after the next heartbeat. */
+    struct remote *remote = &link->remote;
+    struct message message = {.type = MESSAGE_VIEW,
+                              .view_number = node->view->number,
+                              .body = buf_slice(&node->view->text)};
 
-    struct message message = {.type = MESSAGE_VIEW};
-    struct buf text = {0};
-    view_format(&text, node->view);
-    message.view.etcd_revision = node->etcd.view_revision;
-    message.body = buf_slice(&text);
+    if (remote->slot != NO_SLOT)
+        node->peers[remote->slot].view_number = peer_view_number;
+    if (max(peer_view_number, remote->sent_view_number) >= message.view_number)
+        return;
+    remote->sent_view_number = message.view_number;
     message_send(link, &message);
-    buf_free(&text);
 }
 
 /* Send a heartbeat on every link. On a data link, this shows whether the link
@@ -4187,6 +4390,7 @@ static void peer_open_link(unsigned slot, enum link_kind kind) {
 
     struct message message = {.type = MESSAGE_HELLO};
     message.link_kind = kind;
+    message.view_number = node->view->number;
     message.hello.from_incarnation = node->self.incarnation;
     message.hello.to_incarnation = node->view->members[slot].incarnation;
     message.hello.token = cluster_token();
@@ -4268,10 +4472,14 @@ static bool handle_hello(struct conn *link, const struct message *message) {
                            "all nodes the same secret");
         return false;
     }
-    /* Reject a link that was meant for our previous incarnation. Otherwise the
-     * sender would credit our leases to a process that no longer exists. */
-    if (message->hello.to_incarnation != node->self.incarnation)
-        return false;
+    /* We cannot accept a link that was meant for our previous incarnation. The
+     * sender would credit our leases to a process that no longer exists. But it
+     * may have restarted from a view so old that it cannot even find etcd, so
+     * we send it ours. Its next message then closes the link. */
+    if (message->hello.to_incarnation != node->self.incarnation) {
+        peer_exchange_views(link, message->view_number);
+        return true;
+    }
     remote->incarnation = message->hello.from_incarnation;
     remote->link_kind = message->link_kind;
     link->is_established = true;
@@ -4495,9 +4703,8 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *     override the quorum with ?force, at the risk of losing data.
  *   - Decommissioning can shrink a cluster to less than a quorum. The remaining
  *     nodes then have all the data, but none of them may fail.
- *   - The arguments above assume that etcd never forgets a view. If it is
- *     restored from an old snapshot, the operator must put the latest view
- *     back.
+ *   - The arguments above assume that each view has one successor. The chapter
+ *     "etcd" explains why that holds, and how an operator can override it.
  */
 
 #define FETCH_RETRY_MS      5   /* The delay after RETRY. */
@@ -5953,6 +6160,10 @@ static void view_announce_changes(const struct view *old) {
  * node with an old copy of the log before we start with an empty one. */
 #define TAKEOVER_DELAY_MS 2000
 
+/* A new node waits this long before it takes the name of an unreachable member
+ * at another address, because that member may just be restarting. */
+#define NAME_HOLD_MS 5000
+
 #define COUNTER_LIMIT    (UINT32_MAX / 2) /* Records before a new epoch. */
 #define FIRST_VIEW_RANGE 4096             /* For the first view's number. */
 
@@ -6164,7 +6375,7 @@ static void plan_forced_takeover(const struct partition *partition,
     bool has_waited =
         node->now >= node->planner.members_changed_at + TAKEOVER_DELAY_MS;
     if (has_data || (is_preferred && has_waited))
-        *next = (struct replica_set){.epoch = node->planner.proposal->number,
+        *next = (struct replica_set){.epoch = node->planner.proposal.number,
                                      .count = 1,
                                      .slots = {(uint8_t)node->my_slot}};
 }
@@ -6199,7 +6410,7 @@ static void plan_replica_set(struct partition *partition,
     bool has_changed =
         !replica_set_equals(next, current->slots, current->count);
     if (has_changed || is_promotion_due || is_counter_high)
-        next->epoch = node->planner.proposal->number;
+        next->epoch = node->planner.proposal.number;
 }
 
 /* ---- Planning the members. */
@@ -6237,10 +6448,34 @@ static void NORETURN exit_duplicate_member(const struct member *other) {
         other->name, other->host, other->port);
 }
 
+/* Tell the operator why this node cannot join yet. */
+static void plan_note_obstacle(const char *obstacle) {
+    if (obstacle != node->planner.join_obstacle)
+        server_log("warning", "cannot join the cluster yet: %s", obstacle);
+    node->planner.join_obstacle = obstacle;
+}
+
+/* Return true if we may take over the name of an unreachable member that has
+ * another data directory. */
+static bool member_can_be_replaced(unsigned slot) {
+    const struct member *member = &node->view->members[slot];
+
+    if (view_has_replicas_on(node->view, slot)) {
+        plan_note_obstacle(
+            "an unreachable node with this -name still holds data that is not "
+            "in this -dataPath; mount or restore its directory, or, if it is "
+            "lost for good, remove that node with DELETE "
+            "/_nodes/delete/NAME?force");
+        return false;
+    }
+    return member_has_our_address(member) ||
+           node->runtime > node->peers[slot].last_heard_runtime + NAME_HOLD_MS;
+}
+
 /* Add this process to the view. If our previous incarnation is a member, we
  * take over its slot. If a member has our name but another directory, we
  * decommission it. In both cases, that member must be unreachable. Exit if it
- * replies, and return false while we do not know. */
+ * replies, and return false while we have to wait. */
 static bool plan_join(struct view *next) {
     unsigned my_slot = view_find_directory(next, node->self.directory_id);
 
@@ -6259,8 +6494,11 @@ static bool plan_join(struct view *next) {
                 exit_duplicate_member(member);
             return false;
         }
-        if (slot != my_slot)
-            member->status = MEMBER_LEAVING;
+        if (slot == my_slot)
+            continue;
+        if (!member_can_be_replaced(slot))
+            return false;
+        member->status = MEMBER_LEAVING;
     }
     if (my_slot != NO_SLOT)
         node->self.status = next->members[my_slot].status;
@@ -6298,8 +6536,14 @@ static bool member_can_be_removed(unsigned slot, const struct view *next) {
     if (view_has_replicas_on(view, slot) || view_has_replicas_on(next, slot))
         return false;
 
-    /* If it is alive, it must first learn that it is no longer a replica. */
-    return slot == node->my_slot || peer_is_unreachable(slot) ||
+    if (peer_is_unreachable(slot))
+        return true;
+
+    /* A live member must first hand over etcd, and learn that it is no longer a
+     * replica. */
+    if (view_has_etcd_on(view, &view->members[slot]))
+        return false;
+    return slot == node->my_slot ||
            node->peers[slot].view_number >= view->number;
 }
 
@@ -6309,6 +6553,7 @@ static void plan_members(struct view *next) {
 
     if (self->status == MEMBER_JOINING && node_is_caught_up())
         self->status = MEMBER_READY;
+    self->etcd_port = node->self.etcd_port;
     for (unsigned slot = 0; slot < NODES_MAX; slot++) {
         struct member *member = &next->members[slot];
 
@@ -6323,22 +6568,16 @@ static bool view_has_same_members(const struct view *a, const struct view *b) {
     return memcmp(a->members, b->members, sizeof a->members) == 0;
 }
 
-/* Compute planner.proposal. Return true if it should replace the current
- * view. */
-static bool plan_next_view(void) {
-    const struct view *view = node->view;
-
-    if (node->planner.proposal == NULL)
-        node->planner.proposal = xrealloc(NULL, 1, sizeof *view);
-    struct view *next = node->planner.proposal;
-
-    /* A node that has been in a cluster must never found another one. */
-    if (view == NULL) {
-        plan_first_view(next);
-        return node->identity != IDENTITY_JOINED;
-    }
-    memcpy(next, view, sizeof *next);
+/* Start a plan from a copy of the current view, with the next number. */
+static void plan_begin(struct view *next) {
+    memcpy(next, node->view, offsetof(struct view, text));
     next->number++;
+}
+
+/* Plan the successor of the current view. Return true if it changes
+ * anything. */
+static bool plan_next_view(struct view *next) {
+    plan_begin(next);
     if (node->my_slot == NO_SLOT)
         return plan_join(next);
 
@@ -6349,7 +6588,7 @@ static bool plan_next_view(void) {
             has_new_epoch = true;
     }
     plan_members(next);
-    return has_new_epoch || !view_has_same_members(next, view);
+    return has_new_epoch || !view_has_same_members(next, node->view);
 }
 
 /* ---- Adopting a view. */
@@ -6391,11 +6630,10 @@ static void exit_if_incompatible(const struct cluster *cluster) {
     if (cluster_equals(cluster, &node->cluster))
         return;
     if (node->identity == IDENTITY_JOINED)
-        exit_with(
-            EXIT_FAILURE,
-            "%s belongs to a different cluster than the one in etcd; check the "
-            "etcd addresses, or see \"Restoring the view\" in the README",
-            flags->data_path);
+        exit_with(EXIT_FAILURE,
+                  "%s belongs to a different cluster than the one in etcd; "
+                  "check -dataPath and the cluster's addresses",
+                  flags->data_path);
     for (unsigned i = 0; i < node->partition_count; i++)
         if (node->partitions[i].log.fd >= 0)
             exit_with(EXIT_FAILURE,
@@ -6485,8 +6723,8 @@ static void partition_unassign(struct partition *partition) {
     partition_set_state(partition, PARTITION_UNASSIGNED);
 }
 
-/* Equal epochs normally imply equal replicas. But if etcd was restored from an
- * old snapshot, two different views can have the same number. */
+/* Equal epochs normally imply equal replicas. But if an external etcd was
+ * restored from a snapshot, two different views can have the same number. */
 static bool replica_set_is_unchanged(const struct replica_set *before,
                                      const struct replica_set *after) {
     return before->epoch == after->epoch &&
@@ -6516,12 +6754,17 @@ static void partition_apply_view(struct partition *partition) {
         partition_unassign(partition);
 }
 
-/* Record in the data directory that we have become a member, if that is new. */
-static void identity_update(void) {
+/* Record the current view and our membership in the data directory. Until we
+ * are a member, there is nothing to record. */
+static void membership_save(const struct view *old) {
     enum identity_state state =
         node_is_standalone() ? IDENTITY_STANDALONE : IDENTITY_JOINED;
 
-    if (node->my_slot != NO_SLOT && node->identity != state)
+    if (node->my_slot == NO_SLOT && node->identity != IDENTITY_JOINED)
+        return;
+    if (state == IDENTITY_JOINED)
+        view_save(old);
+    if (node->identity != state)
         identity_save(state);
 }
 
@@ -6536,24 +6779,25 @@ static bool view_is_newer(const struct view *view) {
 /* Switch to a view that etcd has accepted, unless it is NULL or outdated. This
  * takes ownership of the view. Exit if the view leaves no place for this
  * node. */
-static void view_adopt(struct view *view, uint64_t etcd_revision) {
+static void view_adopt(struct view *view) {
     struct view *old = node->view;
     bool was_member = node->my_slot != NO_SLOT;
 
     if (view == NULL || !view_is_newer(view)) {
-        free(view);
+        view_free(view);
         return;
     }
     if (old == NULL) {
         exit_if_incompatible(&view->cluster);
         node->cluster = view->cluster;
+        node->planner.join_obstacle = NULL;
         conns_set_limit();
         partitions_create(node->cluster.partition_count);
         if (node->identity != IDENTITY_JOINED)
             logs_create_files();
     }
     node->view = view;
-    node->etcd.view_revision = etcd_revision;
+
     node->my_slot = view_find_incarnation(view, node->self.incarnation);
     if (!was_member) {
         node->member_since = node->now;
@@ -6564,47 +6808,59 @@ static void view_adopt(struct view *view, uint64_t etcd_revision) {
     view_announce_changes(old);
     for (unsigned i = 0; i < node->partition_count; i++)
         partition_apply_view(&node->partitions[i]);
+    membership_save(old);
     if (node->my_slot == NO_SLOT)
         exit_if_removed(was_member);
-    identity_update();
-    view_save(view);
     node->loop.next_heartbeat_at = 0; /* Tell the other nodes at once. */
-    free(old);
+    view_free(old);
 }
 
-/* ---------------------------------------------------------------------- etcd
+/* Adopt a view that we have planned, without asking etcd. */
+static void view_adopt_proposal(const struct view *proposal) {
+    struct buf text = {0};
+
+    view_format(&text, proposal);
+    view_adopt(view_parse(buf_slice(&text)));
+    buf_free(&text);
+}
+
+/* ---------------------------------------------------------------- etcd client
  *
  * etcd ensures that each view has exactly one successor. Without it, two nodes
  * that cannot reach each other could evict one another and both accept writes.
  * While etcd is down, requests are served as usual, but the view cannot change.
  *
- * The view is stored under one key, and we make only one kind of call, a
- * transaction: "If the key's revision is still R, store this view. In any case,
- * return the current view." We adopt whatever view comes back, whether or not
- * it is the one we proposed. Every two seconds we also poll, by sending the
- * same transaction with a revision that cannot match.
+ * The view is stored under one key, and we send only one kind of request, a
+ * transaction: "If the key still holds this text, store that one. In any case,
+ * return what the key holds." We call this a swap. We adopt whatever view comes
+ * back, whether or not it is the one that we proposed. Every two seconds we
+ * also poll, by sending a swap whose condition cannot be true.
  *
  * We use the HTTP/JSON gateway of etcd 3.4 and later, which encodes keys and
- * values in base64 and 64-bit integers as strings. The requests are HTTP/1.0,
- * so a response simply ends when the connection does.
+ * values in base64. The requests are HTTP/1.0, so a response simply ends when
+ * the connection does.
  */
 
-#define ETCD_KEY "ZXN0b3JhamUvdmlldw==" /* "estoraje/view" in base64. */
-#define ETCD_GET "{\"request_range\":{\"key\":\"" ETCD_KEY "\"}}"
+#define ETCD_KEY "\"key\":\"ZXN0b3JhamUvdmlldw==\"" /* It is "estoraje/view". */
+#define ETCD_GET "{\"request_range\":{" ETCD_KEY "}}"
 
-#define ETCD_POLL_MS          2000
-#define ETCD_RETRY_MS         40
-#define ETCD_TIMEOUT_MS       1000
-#define ETCD_PROBE_TIMEOUT_MS 250  /* For polling a server that has failed. */
-#define ETCD_OUTAGE_MS        2000 /* A shorter outage is not reported. */
+#define ETCD_TIMEOUT_MS    1000
+#define ETCD_POLL_MS       2000
+#define ETCD_FAST_POLL_MS  500 /* While one of the servers does not work. */
+#define ETCD_RETRY_MS      10
+#define ETCD_SLOW_RETRY_MS 100 /* While etcd is down. */
 
-static const char *const etcd_problem_texts[] = {
-    [ETCD_OK] = "is available again",
-    [ETCD_UNREACHABLE] = "is unreachable",
-    [ETCD_TIMEOUT] = "is not responding",
-    [ETCD_BAD_RESPONSE] = "returned an error and may have no leader",
-    [ETCD_VIEW_MISSING] = "has lost this cluster's view",
-};
+/* Failures are reported only after this long, which lets a server start up. */
+#define ETCD_GRACE_MS 2500
+
+/* etcd counts as down when no call has succeeded for this long. */
+#define ETCD_OUTAGE_MS 5000
+
+#define ETCD_RECOVERY_ADVICE \
+    "; if it was emptied or restored, see \"Recovering etcd\" in the README"
+
+static const char etcd_unreachable[] = "is unreachable or is not responding";
+static const char etcd_empty[] = "has no view" ETCD_RECOVERY_ADVICE;
 
 /* ---- Just enough base64 and JSON. */
 
@@ -6627,12 +6883,12 @@ static void base64_encode(struct buf *out, struct slice data) {
 }
 
 /* Decode up to the first character that is not a base64 digit. */
-static void base64_decode(struct buf *out, struct slice text) {
+static void base64_decode(struct buf *out, const char *text) {
     uint32_t bits = 0;
     unsigned bit_count = 0;
 
-    for (size_t i = 0; i < text.len; i++) {
-        const char *digit = memchr(base64_digits, text.data[i], 64);
+    for (;; text++) {
+        const char *digit = memchr(base64_digits, *text, 64);
 
         if (digit == NULL)
             return;
@@ -6645,222 +6901,896 @@ static void base64_decode(struct buf *out, struct slice text) {
     }
 }
 
-/* Return the first string value with the given name, at any depth, or an empty
- * slice. This suffices because etcd's responses contain no escapes or
- * spaces. */
-static struct slice json_find_string(struct slice json, const char *name) {
-    struct slice text, value = empty_slice;
+/* Return what follows a marker in a text, or "" if the marker is not there.
+ * This is all the parsing that etcd's responses need. */
+static const char *text_following(const char *text, const char *marker) {
+    const char *found = strstr(text, marker);
 
-    while (slice_split(&json, '"', &text)) {
-        if (slice_equals(text, name) && slice_starts_with(json, ":\"")) {
-            json = slice_skip(json, strlen(":\""));
-            slice_split(&json, '"', &value);
-            break;
-        }
+    return found != NULL ? found + strlen(marker) : "";
+}
+
+/* ---- The list of servers. */
+
+/* Copy a host, and put it in brackets if it is an IPv6 address. */
+static void host_format(char out[HOST_MAX + 1], const char *host) {
+    snprintf(out, HOST_MAX + 1, strchr(host, ':') != NULL ? "[%s]" : "%s",
+             host);
+}
+
+/* Parse the http://host:port at the start of a comma-separated list. Return
+ * false if it is malformed. */
+static bool url_parse(const char *url, struct endpoint *endpoint) {
+    bool is_ipv6 = slice_starts_with(slice_of(url), "http://[");
+    char host[HOST_MAX + 1], next = ',';
+    int fields = sscanf(url,
+                        is_ipv6 ? "http://[%253[0-9a-fA-F:.]]:%5u%c"
+                                : "http://%255[-0-9a-zA-Z._]:%5u%c",
+                        host, &endpoint->port, &next);
+
+    if (fields < 2 || strchr(",/\n", next) == NULL)
+        return false;
+    host_format(endpoint->host, host);
+    return endpoint->port > 1 && endpoint->port <= PORT_MAX;
+}
+
+/* Add a server to the list, and return it for the caller to fill in. */
+static struct etcd_server *etcd_add_server(struct etcd *etcd) {
+    struct etcd_server *server = &etcd->servers[etcd->server_count++];
+
+    *server = (struct etcd_server){.grace_end_runtime =
+                                       node->runtime + ETCD_GRACE_MS};
+    return server;
+}
+
+/* Add the server at the start of `url`, which is part of a string. Return NULL
+ * if the URL is malformed or the list is full. */
+static struct etcd_server *etcd_add_url(struct etcd *etcd, struct slice url) {
+    if (etcd->server_count == ETCD_SERVERS_MAX)
+        return NULL;
+    struct etcd_server *server = etcd_add_server(etcd);
+    return url_parse((const char *)url.data, &server->endpoint) ? server : NULL;
+}
+
+/* Replace the servers with a list of URLs. Return false if it is malformed. */
+static bool etcd_set_urls(struct etcd *etcd, struct slice list) {
+    struct slice url;
+
+    etcd->server_count = 0;
+    while (comma_list_next(&list, &url))
+        if (etcd_add_url(etcd, url) == NULL)
+            return false;
+    return true;
+}
+
+static bool etcd_server_works(const struct etcd_server *server) {
+    return server->problem[0] == '\0';
+}
+
+/* Return the servers in turn. */
+static struct etcd_server *etcd_next_server(struct etcd *etcd) {
+    return &etcd->servers[etcd->next_server++ % etcd->server_count];
+}
+
+/* Return the next server that works, or any server if none does. */
+static struct etcd_server *etcd_next_working_server(struct etcd *etcd) {
+    for (unsigned i = 0; i < etcd->server_count; i++) {
+        struct etcd_server *server = etcd_next_server(etcd);
+
+        if (etcd_server_works(server))
+            return server;
     }
-    return value;
+    return etcd_next_server(etcd);
 }
 
-/* ---- Calls. */
+/* ---- Ending a call. */
 
-/* Record how a call has ended, and log any change. One server that is down does
- * not make etcd as a whole unavailable. */
-static void etcd_note_result(struct etcd *etcd, enum etcd_problem problem) {
-    struct etcd_server *server = &etcd->servers[etcd->current];
-    bool has_failed = problem != ETCD_OK;
-
-    if (has_failed && !etcd->is_failing)
-        etcd->first_failure_runtime = node->runtime;
-    etcd->is_failing = has_failed;
-
-    bool is_down = has_failed && node->runtime >= etcd->first_failure_runtime +
-                                                      ETCD_OUTAGE_MS;
-    if (is_down && !etcd->is_down)
-        server_log("warning",
-                   "etcd %s; nodes cannot join or be evicted until it is back",
-                   etcd_problem_texts[problem]);
-    if (!is_down && etcd->is_down)
-        server_log("info", "etcd %s", etcd_problem_texts[ETCD_OK]);
-    etcd->is_down = is_down;
-
-    /* While the cluster is starting up, some servers are not running yet. */
-    if (!node->has_been_ready && problem != ETCD_VIEW_MISSING)
-        problem = ETCD_OK;
-    if ((problem == ETCD_OK) != (server->problem == ETCD_OK))
-        server_log(problem == ETCD_OK ? "info" : "warning",
-                   "the etcd member at %s:%u %s", server->endpoint.host,
-                   server->endpoint.port, etcd_problem_texts[problem]);
-    server->problem = problem;
-}
-
-/* Abandon the current call. If it was a swap, it may still have succeeded. The
- * next call will tell us. */
-static void etcd_fail_call(struct etcd *etcd, enum etcd_problem problem) {
-    etcd_note_result(etcd, problem);
+/* Close the current call, if there is one. If it is a swap, it may still take
+ * effect, and a later call will tell us. */
+static void etcd_end_call(struct etcd *etcd) {
     if (etcd->conn != NULL)
         conn_close(etcd->conn);
-    etcd->is_calling = false;
-    etcd->next_poll_at = node->now + ETCD_RETRY_MS;
-
-    /* Resolve the host again, in case the server has moved. */
-    etcd->servers[etcd->current].endpoint.address_len = 0;
+    etcd->conn = NULL;
+    etcd->call = CALL_NONE;
 }
 
-/* Choose the server for the next call. Polls visit every server in turn, so
- * that we know which ones work. A swap goes to the next one that works, if any
- * does. */
-static void etcd_choose_server(struct etcd *etcd) {
-    etcd->current = (etcd->current + 1) % etcd->server_count;
-    if (!etcd->is_swap)
-        return;
-    for (unsigned i = 0; i < etcd->server_count; i++) {
-        unsigned candidate = (etcd->current + i) % etcd->server_count;
+/* End a call that has failed, and report the problem if it is new. */
+static void etcd_fail_call(struct etcd *etcd, const char *problem) {
+    struct etcd_server *server = etcd->server;
 
-        if (etcd->servers[candidate].problem == ETCD_OK) {
-            etcd->current = candidate;
-            return;
-        }
+    snprintf(etcd->problem, DETAIL_TEXT_MAX, "%s at %.100s:%u %s",
+             etcd->call == CALL_DISCOVER ? "the node in -join" : "etcd",
+             server->endpoint.host, server->endpoint.port, problem);
+    if (node->runtime > server->grace_end_runtime &&
+        strcmp(server->problem, etcd->problem) != 0) {
+        strcpy(server->problem, etcd->problem);
+        server_log("warning", "%s", server->problem);
     }
-}
-
-/* Append the transaction as JSON. `proposal` is NULL for a poll. */
-static void etcd_format_transaction(struct buf *out,
-                                    const struct view *proposal,
-                                    uint64_t revision) {
-    struct buf text = {0};
-
-    if (proposal != NULL)
-        view_format(&text, proposal);
-    buf_printf(out,
-               "{\"compare\":[{\"key\":\"" ETCD_KEY "\",\"target\":\"MOD\","
-               "\"mod_revision\":\"%" PRIu64 "\"}],"
-               "\"failure\":[" ETCD_GET "],"
-               "\"success\":[{\"request_put\":{\"key\":\"" ETCD_KEY
-               "\",\"value\":\"",
-               proposal != NULL ? revision : INT64_MAX);
-    base64_encode(out, buf_slice(&text));
-    buf_add_text(out, "\"}}," ETCD_GET "]}");
-    buf_free(&text);
-}
-
-/* Start a call that proposes a view, or that polls if `proposal` is NULL. */
-static void etcd_start_call(struct etcd *etcd, const struct view *proposal) {
-    struct buf body = {0};
-
-    etcd->is_swap = proposal != NULL;
-    etcd_choose_server(etcd);
-    etcd->conn = endpoint_connect(&etcd->servers[etcd->current].endpoint,
-                                  CONN_ETCD, NO_SLOT);
-    if (etcd->conn == NULL) {
-        etcd_fail_call(etcd, ETCD_UNREACHABLE);
-        return;
+    if (node->runtime > etcd->grace_end_runtime && !etcd->is_down) {
+        etcd->is_down = true;
+        server_log("warning",
+                   "etcd is down, so nodes cannot join or be evicted: %s",
+                   etcd->problem);
     }
-    etcd_format_transaction(&body, proposal, etcd->view_revision);
-    buf_printf(&etcd->conn->out,
-               "POST /v3/kv/txn HTTP/1.0\r\nContent-Length: %zu\r\n\r\n",
-               body.len);
-    buf_add_slice(&etcd->conn->out, buf_slice(&body));
-    buf_free(&body);
-    conn_schedule(etcd->conn);
-    etcd->is_calling = true;
-    etcd->call_started_runtime = node->runtime;
+    etcd->empty_count = problem == etcd_empty ? etcd->empty_count + 1 : 0;
+
+    etcd->retry_at =
+        node->now + (etcd->is_down ? ETCD_SLOW_RETRY_MS : ETCD_RETRY_MS);
+    etcd->next_poll_at = 0;
+    if (problem == etcd_unreachable)
+        server->endpoint.address_len = 0; /* It may have a new address. */
+    etcd_end_call(etcd);
 }
 
-/* Return the view in a response, or NULL if it contains none. */
-static struct view *etcd_parse_view(struct slice response) {
-    struct buf text = {0};
+/* End a call that has returned a usable view. */
+static void etcd_finish_call(struct etcd *etcd) {
+    struct etcd_server *server = etcd->server;
 
-    base64_decode(&text, json_find_string(response, "value"));
-    struct view *view = view_parse(buf_slice(&text));
-    buf_free(&text);
-    return view;
-}
-
-/* Adopt the view in a successful response. */
-static void etcd_finish_call(struct etcd *etcd, struct slice response) {
-    struct view *view = etcd_parse_view(response);
-
-    etcd->is_calling = false;
+    if (!etcd_server_works(server))
+        server_log("info", "etcd at %s:%u is available again",
+                   server->endpoint.host, server->endpoint.port);
+    else if (etcd->is_down)
+        server_log("info", "etcd is available again");
+    server->problem[0] = '\0';
+    etcd->is_down = false;
+    etcd->must_overwrite = false;
+    etcd->grace_end_runtime = node->runtime + ETCD_OUTAGE_MS;
     etcd->next_poll_at = node->now + ETCD_POLL_MS;
+    for (unsigned i = 0; i < etcd->server_count; i++)
+        if (!etcd_server_works(&etcd->servers[i]))
+            etcd->next_poll_at = node->now + ETCD_FAST_POLL_MS;
     node->planner.promote_after = node->now + PROMOTE_BATCH_MS;
-    if (view == NULL && node->view == NULL)
-        exit_with(
-            EXIT_FAILURE,
-            "etcd has no view of the cluster that %s belongs to; check the "
-            "etcd addresses, or see \"Restoring the view\" in the README",
-            node->flags.data_path);
-
-    bool is_ours = view != NULL &&
-                   (node->view == NULL || view->cluster.id == node->cluster.id);
-    etcd_note_result(etcd, is_ours ? ETCD_OK : ETCD_VIEW_MISSING);
-
-    /* If etcd was restored from a snapshot, its view may be older than ours. We
-     * take its revision anyway, so that our next proposal overwrites that view.
-     * We never overwrite a missing view or another cluster's. */
-    if (is_ours)
-        slice_to_number(json_find_string(response, "mod_revision"), 10,
-                        &etcd->view_revision);
-    view_adopt(view, etcd->view_revision);
+    etcd_end_call(etcd);
 }
 
-/* Return true if this is an HTTP response with status 200. A transaction's JSON
- * ends in "]}", so any other ending means that the connection broke early. */
-static bool etcd_response_is_ok(struct slice response) {
-    if (response.len <= strlen("HTTP/1.0 200"))
-        return false;
-    struct slice status = slice_skip(response, strlen("HTTP/1.0"));
-    struct slice ending = slice_skip(response, response.len - strlen("]}"));
-    return slice_starts_with(status, " 200") && slice_equals(ending, "]}");
-}
+/* ---- Responses. */
 
-/* Handle everything that etcd sent before the connection ended. */
-static void etcd_handle_response(struct etcd *etcd, struct slice response) {
-    while (response.len > 0 && response.data[response.len - 1] == '\n')
-        response.len--;
-    if (etcd_response_is_ok(response))
-        etcd_finish_call(etcd, response);
-    else
-        etcd_fail_call(etcd, response.len == 0 ? ETCD_UNREACHABLE
-                                               : ETCD_BAD_RESPONSE);
-}
+/* Return why we cannot use the view that etcd holds, or NULL if we can. `view`
+ * is NULL if etcd holds nothing or something else. */
+static const char *etcd_check_view(struct etcd *etcd, const struct view *view) {
+    struct view *ours = node->view;
 
-static bool etcd_call_has_expired(const struct etcd *etcd) {
-    bool is_probe =
-        !etcd->is_swap && etcd->servers[etcd->current].problem != ETCD_OK;
-    uint64_t timeout = is_probe ? ETCD_PROBE_TIMEOUT_MS : ETCD_TIMEOUT_MS;
-
-    return etcd->conn == NULL ||
-           node->runtime > etcd->call_started_runtime + timeout;
-}
-
-/* Plan the next view, and propose it or poll as needed. This runs on every
- * tick. */
-static void view_step(struct etcd *etcd) {
-    if (etcd->is_calling && etcd_call_has_expired(etcd))
-        etcd_fail_call(etcd, ETCD_TIMEOUT);
-    if (etcd->is_calling)
-        return;
-
-    /* While etcd is down, proposals also wait for the retry timer. */
-    bool is_poll_due = node->now >= etcd->next_poll_at;
-    if (etcd->is_down && !is_poll_due)
-        return;
-
-    bool has_proposal = plan_next_view();
-    if (node_is_standalone()) {
-        /* There is nobody to disagree with. */
-        if (has_proposal) {
-            view_adopt(node->planner.proposal, 0);
-            node->planner.proposal = NULL;
-        }
-    } else if (has_proposal) {
-        /* Our directory id must be durable before any view mentions it. */
-        if (node->identity == IDENTITY_NONE)
-            identity_save(IDENTITY_NEW);
-        etcd_start_call(etcd, node->planner.proposal);
-    } else if (is_poll_due) {
-        etcd_start_call(etcd, NULL);
+    if (etcd->stored_text.len == 0)
+        return etcd_empty;
+    if (view == NULL ||
+        (ours != NULL && !cluster_equals(&view->cluster, &ours->cluster))) {
+        etcd->stored_text.len = 0; /* ?force must never overwrite it. */
+        return "holds the view of another cluster; check the addresses";
     }
+
+    /* A peer may have sent us a newer view while the call was under way. */
+    if (ours == NULL || ours->number > etcd->call_view_number)
+        return NULL;
+    if (view->number > ours->number ||
+        slice_equals(buf_slice(&view->text), buf_string(&ours->text)))
+        return NULL;
+    return "has an older view than this node" ETCD_RECOVERY_ADVICE;
+}
+
+/* Adopt the view in the result of a transaction, if it is usable. */
+static void etcd_handle_result(struct etcd *etcd, const char *json) {
+    etcd->stored_text.len = 0;
+    base64_decode(&etcd->stored_text, text_following(json, "\"value\":\""));
+
+    struct view *view = view_parse(buf_slice(&etcd->stored_text));
+    const char *problem = etcd_check_view(etcd, view);
+    if (problem != NULL) {
+        etcd_fail_call(etcd, problem);
+        view_free(view);
+        return;
+    }
+    etcd_finish_call(etcd);
+    view_adopt(view);
+}
+
+/* Take the URLs that the node in -join has returned as our servers. */
+static void etcd_handle_urls(struct etcd *etcd, const char *urls) {
+    if (!etcd_set_urls(etcd, slice_of(urls))) {
+        etcd->server_count = 0;
+        etcd_fail_call(etcd,
+                       "is not in a cluster; start it with -initialCluster");
+        return;
+    }
+    etcd_end_call(etcd);
+}
+
+/* Fail a call with the server's own explanation, or else with its status. */
+static void etcd_handle_error(struct etcd *etcd, const char *response) {
+    char message[160] = "", problem[200];
+
+    sscanf(response, "%159[^\r]", message);
+    sscanf(text_following(response, "\"message\":\""), "%159[^\"]", message);
+    snprintf(problem, sizeof problem, "returned an error: %s", message);
+    etcd_fail_call(etcd, problem);
+}
+
+/* Handle everything that the server sent before the connection ended. */
+static void etcd_handle_response(struct etcd *etcd, const char *response) {
+    const char *body = text_following(response, "\r\n\r\n");
+    bool is_ok = strncmp(text_following(response, " "), "200", 3) == 0;
+
+    if (!is_ok && response[0] != '\0')
+        etcd_handle_error(etcd, response);
+    else if (etcd->call == CALL_DISCOVER && strchr(body, '\n') != NULL)
+        etcd_handle_urls(etcd, body);
+    else if (etcd->call != CALL_DISCOVER && strstr(body, "]}") != NULL)
+        etcd_handle_result(etcd, body);
+    else
+        etcd_fail_call(etcd, etcd_unreachable); /* The body is incomplete. */
+}
+
+/* ---- Starting a call. */
+
+/* Send an HTTP request to a server. This abandons any earlier call. */
+static void etcd_start_call(struct etcd *etcd, enum etcd_call call,
+                            struct etcd_server *server, const char *body) {
+    etcd_end_call(etcd);
+    etcd->call = call;
+    etcd->server = server;
+    etcd->call_started_runtime = node->runtime;
+    etcd->call_view_number = node->view != NULL ? node->view->number : 0;
+    etcd->conn = endpoint_connect(&server->endpoint, CONN_ETCD, NO_SLOT);
+    if (etcd->conn == NULL) {
+        etcd_fail_call(etcd, etcd_unreachable);
+        return;
+    }
+    buf_printf(&etcd->conn->out, "%s HTTP/1.0\r\nContent-Length: %zu\r\n\r\n%s",
+               call == CALL_DISCOVER ? "GET /_etcd" : "POST /v3/kv/txn",
+               strlen(body), body);
+    conn_schedule(etcd->conn);
+}
+
+#define ETCD_IF_ABSENT \
+    "{\"compare\":[{" ETCD_KEY ",\"target\":\"MOD\",\"mod_revision\":\"0"
+#define ETCD_IF_EQUAL \
+    "{\"compare\":[{" ETCD_KEY ",\"target\":\"VALUE\",\"value\":\""
+#define ETCD_THEN_PUT \
+    "\"}],\"success\":[{\"request_put\":{" ETCD_KEY ",\"value\":\""
+#define ETCD_AND_GET "\"}}," ETCD_GET "],\"failure\":[" ETCD_GET "]}"
+
+/* Read the view. The condition is that the value is empty, which it never is.
+ * Unlike a plain read, this fails if etcd would reject a write. */
+static void etcd_poll(struct etcd *etcd) {
+    etcd_start_call(etcd, CALL_POLL, etcd_next_server(etcd),
+                    ETCD_IF_EQUAL ETCD_THEN_PUT ETCD_AND_GET);
+}
+
+/* Try to store planner.proposal, on condition that the key holds the text
+ * `expected`. An empty text means that the key must be absent. */
+static void etcd_swap(struct etcd *etcd, struct etcd_server *server,
+                      struct slice expected) {
+    struct buf text = {0}, body = {0};
+
+    /* Our directory id must be durable before any view mentions it. */
+    if (node->identity == IDENTITY_NONE)
+        identity_save(IDENTITY_NEW);
+    view_format(&text, &node->planner.proposal);
+    buf_add_text(&body, expected.len > 0 ? ETCD_IF_EQUAL : ETCD_IF_ABSENT);
+    base64_encode(&body, expected);
+    buf_add_text(&body, ETCD_THEN_PUT);
+    base64_encode(&body, buf_slice(&text));
+    buf_add_text(&body, ETCD_AND_GET);
+    etcd_start_call(etcd, CALL_SWAP, server, buf_string(&body));
+    buf_free(&text);
+    buf_free(&body);
+}
+
+/* ---------------------------------------------------------------------- etcd
+ *
+ * A few of the nodes run etcd as a child process, their sidecar. When nodes
+ * come and go, etcd has to move with them. Changing etcd's own membership is
+ * delicate, and it is impossible once a majority is lost. But our etcd holds
+ * just one small value, and every node has a copy of it. So we never
+ * reconfigure etcd. We stop it for good, and start a new one from that copy.
+ *
+ * This is the "stop sign" of Lamport, Malkhi and Zhou ("Reconfiguring a State
+ * Machine", 2010). The one operation covers growing, shrinking, replacing a
+ * machine, changing an address and recovering from a disaster.
+ *
+ * Each etcd is called a generation. The view lists the members of the current
+ * generation, whose number is that of the view that introduced it. That view is
+ * a seal: the last value that the previous generation will ever hold.
+ * Generation 0 has no list, because the flags say where it is. It is either an
+ * external etcd, or the one with which the founders create the cluster.
+ *
+ * EXAMPLE: ONE NODE GROWS TO THREE
+ *
+ *   View   Stored in        etcd members   What happens
+ *   ----   --------------   ------------   ------------------------------------
+ *     20   generation 7     A              B and C have joined.
+ *     21   generation 7     A, B, C        The seal. A kills its sidecar, and
+ *                                          all three start empty ones.
+ *     22   generation 21    A, B, C        The first of them to reach its
+ *                                          sidecar has copied the seal into it.
+ *     23   generation 21    A, B, C        Views change as usual again.
+ *
+ * Between views 21 and 22, which takes about a second, no node can be evicted.
+ * Requests are served throughout.
+ *
+ * RULES
+ *
+ *   1. A swap compares the whole text of the view. etcd's own revision numbers
+ *      would not do, because they start again in each generation.
+ *   2. Nobody swaps against a seal.
+ *   3. The first view of a generation is its seal with the next number, and no
+ *      other change. A member stores it only if the key is absent, and only
+ *      through its own sidecar. Any other address might already belong to a
+ *      later generation.
+ *   4. A member creates its etcd directory once, when it learns of the
+ *      generation. If the directory is lost, the member stays out and asks for
+ *      a new generation, because an etcd that forgets its votes is unsafe.
+ *   5. A node never goes back to an older view. It restarts from the view that
+ *      it has saved, and treats an older or missing view in etcd as an outage.
+ *   6. A cluster is founded only if nothing suggests that it exists already;
+ *      see node_may_found().
+ *
+ * WHY EACH VIEW HAS ONE SUCCESSOR
+ *
+ *   1. Generations have separate directories and cluster tokens, so they never
+ *      form a majority together. No member forgets its state (rule 4), so each
+ *      generation is one linearizable register.
+ *   2. A generation starts with its own first view (rule 3), and changes only
+ *      by swaps that increment the number. Its seal is final (rule 2). Each
+ *      view is therefore held by one generation, and by no other.
+ *   3. Suppose that view V is not a seal. A swap against V can succeed only in
+ *      the generation that holds V (rule 1), and only once. A swap that reaches
+ *      the wrong generation simply fails.
+ *   4. Suppose that V is a seal. Several nodes may try to store its successor,
+ *      but they all derive the same text from V (rule 3).
+ *
+ * WHAT IS DELIBERATELY NOT HANDLED
+ *
+ *   - If a majority of the new members cannot run etcd, for example because of
+ *     a firewall, the view is frozen until that is fixed.
+ *   - If a majority of etcd is lost, nobody can store a seal. An operator can
+ *     make one node write a seal by itself; see etcd_force_restart(). That
+ *     overrides the argument above, so it is safe only if every node that is
+ *     still running can reach that node.
+ */
+
+#define ETCD_MEMBERS_MIN 3 /* We want at least this many, nodes permitting. */
+#define ETCD_FIRST_PORT  2379
+
+/* We seal only after the members have been unchanged for this long. By then we
+ * know which of the new ones are alive. */
+#define SEAL_DELAY_MS (PEER_TIMEOUT_MS + HEARTBEAT_MS)
+
+/* Before we found a cluster, the nodes of an existing one get some time to
+ * connect to us. If one does, we wait until they have been quiet for longer. */
+#define FOUND_DELAY_MS 200
+#define FOUND_QUIET_MS 5000
+
+/* A forced view skips at least this many numbers. */
+#define FORCE_STEP 65536
+
+static bool view_is_seal(const struct view *view) {
+    return view->number == view->etcd.generation;
+}
+
+/* ---- The sidecar.
+ *
+ * The sidecar must not outlive the node, even after kill -9. We therefore start
+ * a shell, which does two things. It starts a background job that waits on a
+ * pipe from this process, the lifeline, and then it replaces itself with etcd.
+ * When the lifeline is closed, the job kills the whole process group. */
+
+#define SIDECAR_START_LIMIT    3
+#define SIDECAR_RESTART_MS     1000 /* Multiplied by the start count. */
+#define SIDECAR_RESTART_MAX_MS 10000
+#define SIDECAR_HAND_OVER_MS   100
+
+/* $1 holds the flags that vary. The environment is cleared, because proxy
+ * settings and ETCD_ variables would affect etcd. Fast elections shorten
+ * failover, and dropping old views saves memory. */
+static const char sidecar_script[] =
+    "set -f; exec 3<&0; { read -r line; kill -9 0; } <&3 & "
+    "exec env -i PATH=\"$PATH\" "
+    "${ETCD_UNSUPPORTED_ARCH:+ETCD_UNSUPPORTED_ARCH=$ETCD_UNSUPPORTED_ARCH} "
+    "etcd $1 --heartbeat-interval 50 --election-timeout 500 "
+    "--snapshot-count 1000 --auto-compaction-mode revision "
+    "--auto-compaction-retention 100 --logger zap --log-level error "
+    "</dev/null >>etcd.log 2>&1 3<&-";
+
+/* Delete the directories of all generations before the directory $1. */
+static const char cleanup_script[] =
+    "for old in etcd-*; do "
+    "[ \"${old#etcd-}\" -lt \"${1#etcd-}\" ] && rm -rf \"$old\"; "
+    "done 2>/dev/null";
+
+/* Run a script in the background, and return its process id. It gets a process
+ * group of its own, so that Ctrl-C does not stop etcd while we still need
+ * it. */
+static pid_t shell_start(const char *script, const char *argument,
+                         int input_fd) {
+    pid_t pid = fork();
+
+    if (pid == 0) {
+        setpgid(0, 0);
+        dup2(input_fd, STDIN_FILENO);
+        execl("/bin/sh", "sh", "-c", script, "sh", argument, (char *)NULL);
+        _exit(127);
+    }
+    return pid;
+}
+
+/* At startup, find out whether we can run etcd and where it should listen. */
+static void sidecar_prepare(struct sidecar *sidecar) {
+    const struct flags *flags = &node->flags;
+    struct endpoint endpoint = endpoint_lookup(flags->listen, 0);
+    char address[INET6_ADDRSTRLEN] = "0.0.0.0";
+    bool is_founding =
+        sidecar->server != NULL && node->identity != IDENTITY_JOINED;
+
+    /* etcd cannot bind to a hostname. If its URL names another host than the
+     * one we listen on, we cannot tell which interface that is. */
+    bool has_own_host =
+        sidecar->server == NULL ||
+        strcmp(sidecar->server->endpoint.host, node->self.host) == 0;
+    if (has_own_host && strcmp(flags->listen, flags->host) == 0)
+        getnameinfo((struct sockaddr *)&endpoint.address, endpoint.address_len,
+                    address, sizeof address, NULL, 0, NI_NUMERICHOST);
+    host_format(sidecar->bind_host, address);
+
+    signal(SIGCHLD, SIG_DFL); /* Otherwise system() would return no status. */
+    sidecar->can_run = system("command -v etcd >/dev/null") == 0;
+    sidecar->start_limit = SIDECAR_START_LIMIT;
+    if (is_founding && !sidecar->can_run)
+        exit_with(EXIT_FAILURE,
+                  "cannot find etcd in PATH; install etcd 3.4 or later, or use "
+                  "-etcd with the URL of a running one");
+    strcpy(sidecar->directory, "etcd-0");
+    rename("etcd",
+           sidecar->directory); /* Earlier versions had no generations. */
+    if (is_founding)
+        etcd_create_directory(0);
+}
+
+/* Append the flags that make etcd a member of the current generation. */
+static void sidecar_format_flags(struct buf *out,
+                                 const struct sidecar *sidecar) {
+    const struct etcd *etcd = &node->etcd;
+    const struct endpoint *own = &sidecar->server->endpoint;
+
+    buf_printf(out,
+               "--name member%td --data-dir %s --initial-cluster-token %s "
+               "--advertise-client-urls http://%s:%u "
+               "--initial-advertise-peer-urls http://%s:%u "
+               "--listen-client-urls http://%s:%u "
+               "--listen-peer-urls http://%s:%u --initial-cluster",
+               sidecar->server - etcd->servers, sidecar->directory,
+               sidecar->directory, own->host, own->port, own->host,
+               own->port + 1, sidecar->bind_host, own->port, sidecar->bind_host,
+               own->port + 1);
+    for (unsigned i = 0; i < etcd->server_count; i++) {
+        const struct endpoint *endpoint = &etcd->servers[i].endpoint;
+
+        buf_printf(out, "%smember%u=http://%s:%u", i > 0 ? "," : " ", i,
+                   endpoint->host, endpoint->port + 1);
+    }
+}
+
+static void sidecar_start(struct sidecar *sidecar) {
+    struct buf flags = {0};
+    int lifeline[2];
+
+    if (pipe(lifeline) != 0)
+        return;
+    sidecar->lifeline_fd = lifeline[1];
+    fcntl(sidecar->lifeline_fd, F_SETFD, FD_CLOEXEC);
+    sidecar_format_flags(&flags, sidecar);
+    sidecar->pid = shell_start(sidecar_script, buf_string(&flags), lifeline[0]);
+    close(lifeline[0]);
+    buf_free(&flags);
+}
+
+/* Kill the sidecar, if there is one. sidecar_step() notices when it is gone. */
+static void sidecar_kill(struct sidecar *sidecar) {
+    if (sidecar->lifeline_fd > 0)
+        close(sidecar->lifeline_fd);
+    sidecar->lifeline_fd = 0;
+}
+
+/* Before we exit, let the sidecar transfer its leadership, if it has any. */
+static void sidecar_hand_over(const struct sidecar *sidecar) {
+    if (sidecar->pid > 0 && kill(sidecar->pid, SIGTERM) == 0)
+        poll(NULL, 0, SIDECAR_HAND_OVER_MS);
+}
+
+/* Return true if the running process belongs to the current generation. */
+static bool sidecar_is_running(const struct sidecar *sidecar) {
+    return sidecar->pid > 0 && sidecar->start_count > 0;
+}
+
+/* Return true if the sidecar keeps failing, and a fresh start could help. */
+static bool sidecar_has_failed(const struct sidecar *sidecar) {
+    return sidecar->start_count >= sidecar->start_limit &&
+           !sidecar_is_running(sidecar) && !disk_is_full();
+}
+
+/* Start the sidecar if we are an etcd member and it is not running. */
+static void sidecar_step(struct sidecar *sidecar) {
+    if (sidecar->pid > 0 && waitpid(sidecar->pid, NULL, WNOHANG) == 0) {
+        sidecar->down_since = node->now;
+        return;
+    }
+    sidecar->pid = 0;
+    sidecar_kill(sidecar); /* This ends the shell's background job. */
+
+    uint64_t delay_ms =
+        min(sidecar->start_count * SIDECAR_RESTART_MS, SIDECAR_RESTART_MAX_MS);
+    if (sidecar->server == NULL || node->now < sidecar->down_since + delay_ms)
+        return;
+    sidecar->down_since = node->now;
+    sidecar->start_count++;
+
+    /* Rule 4. etcd would create the directory if it were missing. */
+    if (access(sidecar->directory, F_OK) != 0) {
+        if (sidecar->start_count == 1)
+            server_log(
+                "warning",
+                "cannot start the etcd sidecar, because %s/%s is missing",
+                node->flags.data_path, sidecar->directory);
+        return;
+    }
+    if (sidecar->start_count <= sidecar->start_limit)
+        server_log(sidecar->start_count == 1 ? "info" : "warning",
+                   "starting the etcd sidecar: generation=%" PRIu64
+                   " attempt=%u log=%s/etcd.log",
+                   node->etcd.generation, sidecar->start_count,
+                   node->flags.data_path);
+    sidecar_start(sidecar);
+}
+
+static bool port_is_in_use(const char *host, unsigned port) {
+    int fd = socket_bind(host, port);
+
+    if (fd < 0)
+        return errno == EADDRINUSE;
+    close(fd);
+    return false;
+}
+
+/* Return true if a pair of ports is in use, or if another member on our host
+ * would use it as soon as it runs etcd. */
+static bool sidecar_ports_are_taken(const struct sidecar *sidecar,
+                                    unsigned port) {
+    for (unsigned slot = 0; slot < NODES_MAX; slot++) {
+        const struct member *member = &node->view->members[slot];
+        bool is_neighbor = strcmp(member->host, node->self.host) == 0 &&
+                           member->directory_id != node->self.directory_id &&
+                           !member_has_our_address(member);
+
+        if (is_neighbor && member->etcd_port == port)
+            return true;
+    }
+    return port_is_in_use(sidecar->bind_host, port) ||
+           port_is_in_use(sidecar->bind_host, port + 1);
+}
+
+/* Return the port to offer for etcd, or 0 if we cannot run it. We keep the port
+ * that we have been using, unless it is taken. */
+static unsigned sidecar_choose_port(const struct sidecar *sidecar) {
+    unsigned slot = view_find_directory(node->view, node->self.directory_id);
+    unsigned port = node->self.etcd_port;
+
+    if (!sidecar->can_run)
+        return 0;
+    if (port == 0 && slot != NO_SLOT)
+        port = node->view->members[slot].etcd_port;
+    if (port == 0)
+        port = ETCD_FIRST_PORT;
+
+    /* A running sidecar occupies the port itself. */
+    while (sidecar->pid == 0 && sidecar_ports_are_taken(sidecar, port))
+        port += 2;
+    return port;
+}
+
+/* ---- Choosing the members of etcd. */
+
+/* Return true if a node is a candidate. An etcd member stays a candidate while
+ * it is unreachable, so that a mere restart does not cause a new generation. */
+static bool member_is_etcd_candidate(unsigned slot) {
+    const struct member *member = &node->view->members[slot];
+
+    if (member->etcd_port == 0 || member_is_leaving(member))
+        return false;
+    return view_has_etcd_on(node->view, member) || !peer_is_unreachable(slot);
+}
+
+/* Rate a candidate; lower is better. Each criterion outweighs the later
+ * ones. */
+static unsigned etcd_candidate_cost(unsigned slot, const bool is_chosen[]) {
+    enum { SAME_ZONE = 4, NEWCOMER = 2, UNREACHABLE = 1 };
+    const struct member *members = node->view->members;
+    unsigned cost = 0;
+
+    for (unsigned other = 0; other < NODES_MAX; other++)
+        if (is_chosen[other] &&
+            strcmp(members[other].zone, members[slot].zone) == 0)
+            cost += SAME_ZONE;
+    if (!view_has_etcd_on(node->view, &members[slot]))
+        cost += NEWCOMER;
+    if (peer_is_unreachable(slot))
+        cost += UNREACHABLE;
+    return cost;
+}
+
+/* Return the best candidate that is not chosen yet, or NO_SLOT. */
+static unsigned etcd_best_candidate(const bool is_chosen[]) {
+    unsigned best_slot = NO_SLOT, best_cost = UINT32_MAX;
+
+    for (unsigned slot = 0; slot < NODES_MAX; slot++) {
+        if (is_chosen[slot] || !member_is_etcd_candidate(slot))
+            continue;
+        unsigned cost = etcd_candidate_cost(slot, is_chosen);
+        if (cost < best_cost) {
+            best_slot = slot;
+            best_cost = cost;
+        }
+    }
+    return best_slot;
+}
+
+static void etcd_group_add(struct etcd_group *group,
+                           const struct member *node_member) {
+    struct etcd_member *member = &group->members[group->count++];
+
+    member->directory_id = node_member->directory_id;
+    member->port = node_member->etcd_port;
+    strcpy(member->host, node_member->host);
+}
+
+/* Work out which nodes should run etcd. Return false if they could not start it
+ * now, because less than a majority of them is reachable. */
+static bool etcd_choose_members(struct etcd_group *group) {
+    uint64_t max_count =
+        max(ETCD_MEMBERS_MIN, node->cluster.replication_factor);
+    bool is_chosen[NODES_MAX] = {false};
+    unsigned candidate_count = 0, reachable_count = 0;
+
+    for (unsigned slot = 0; slot < NODES_MAX; slot++)
+        if (member_is_etcd_candidate(slot))
+            candidate_count++;
+
+    /* An even number tolerates no more failures than the odd one below it. */
+    uint64_t count = min(candidate_count, max_count);
+    if (count > 0 && count % 2 == 0)
+        count--;
+    for (; count > 0; count--)
+        is_chosen[etcd_best_candidate(is_chosen)] = true;
+
+    memset(group, 0, sizeof *group); /* Groups are compared with memcmp(). */
+    for (unsigned slot = 0; slot < NODES_MAX; slot++) {
+        if (!is_chosen[slot])
+            continue;
+        etcd_group_add(group, &node->view->members[slot]);
+        if (!peer_is_unreachable(slot))
+            reachable_count++;
+    }
+    return 2 * reachable_count > group->count;
+}
+
+/* ---- Sealing a generation and starting the next one. */
+
+/* Return true if etcd should be replaced, and store its new members. */
+static bool etcd_needs_replacement(struct etcd_group *wanted) {
+    const struct etcd_group *current = &node->view->etcd;
+
+    /* Only the founders know that generation 0 is not an external etcd. */
+    if (current->generation == 0 && node->sidecar.server == NULL)
+        return false;
+    if (!etcd_choose_members(wanted))
+        return false;
+    return sidecar_has_failed(&node->sidecar) ||
+           memcmp(wanted->members, current->members, sizeof current->members) !=
+               0;
+}
+
+/* Return true if etcd is being replaced, or is about to be. */
+static bool etcd_is_moving(void) {
+    struct etcd_group wanted;
+
+    return view_is_seal(node->view) || etcd_needs_replacement(&wanted);
+}
+
+/* Turn the next view into a seal if etcd should be replaced. Return true if so.
+ * Any member may propose a seal. */
+static bool plan_seal(struct view *next) {
+    struct etcd_group wanted;
+
+    if (node->my_slot == NO_SLOT ||
+        node->now < node->planner.members_changed_at + SEAL_DELAY_MS)
+        return false;
+    if (!etcd_needs_replacement(&wanted))
+        return false;
+    next->etcd = wanted;
+    next->etcd.generation = next->number;
+    return true;
+}
+
+/* Stop taking part in the generation that has been sealed. */
+static void sidecar_leave_generation(struct sidecar *sidecar) {
+    /* If a new generation does not cure our sidecar, we ask for further ones
+     * less and less often. */
+    if (sidecar->start_count >= sidecar->start_limit)
+        sidecar->start_limit *= 2;
+    sidecar->start_count = 0;
+    sidecar->server = NULL;
+    sidecar_kill(sidecar);
+    snprintf(sidecar->directory, sizeof sidecar->directory,
+             ETCD_DIRECTORY_FORMAT, node->etcd.generation);
+    shell_start(cleanup_script, sidecar->directory, STDIN_FILENO);
+}
+
+/* Switch to the generation that the current view names, if it is a new one. */
+static void etcd_follow_view(struct etcd *etcd) {
+    if (node->view == NULL || node->flags.etcd != NULL)
+        return;
+    const struct etcd_group *group = &node->view->etcd;
+    if (group->generation <= etcd->generation)
+        return;
+
+    etcd_end_call(etcd);
+    etcd->generation = group->generation;
+    etcd->server_count = 0;
+    etcd->next_poll_at = 0;
+    server_log("info",
+               "switching to a new etcd: generation=%" PRIu64 " members=%u",
+               group->generation, group->count);
+    sidecar_leave_generation(&node->sidecar);
+    for (unsigned i = 0; i < group->count; i++) {
+        const struct etcd_member *member = &group->members[i];
+        struct etcd_server *server = etcd_add_server(etcd);
+        bool is_ours = member->directory_id == node->self.directory_id;
+
+        /* If our address has changed, the other members could not reach our
+         * sidecar, so we do not run it. A sole member has no such problem. */
+        strcpy(server->endpoint.host,
+               is_ours && group->count == 1 ? node->self.host : member->host);
+        server->endpoint.port = member->port;
+        if (is_ours && strcmp(server->endpoint.host, node->self.host) == 0)
+            node->sidecar.server = server;
+    }
+}
+
+/* ---- Recovering from the loss of etcd. */
+
+/* Plan a view that does not come from a swap against ours. Some node that is
+ * down may have seen later views, so we skip far ahead of their numbers and end
+ * every epoch. The step is random, in case an operator does this on two
+ * nodes. */
+static void plan_forced_view(struct view *next) {
+    plan_begin(next);
+    next->number += FORCE_STEP + random_id() % FORCE_STEP;
+    memset(&next->etcd, 0, sizeof next->etcd);
+    for (unsigned i = 0; i < node->partition_count; i++)
+        next->replica_sets[i].epoch = next->number;
+}
+
+/* Start etcd afresh from our view, on an operator's request. We adopt a seal
+ * that makes us the only member, and the other nodes get it from us. An
+ * external etcd is not ours to replace, so we overwrite its view instead. */
+static enum error etcd_force_restart(struct etcd *etcd) {
+    struct view *next = &node->planner.proposal;
+
+    if (!etcd->is_down)
+        return ERR_ETCD_WORKS;
+    if (etcd->generation == 0 && node->sidecar.server == NULL) {
+        server_log("warning", "overwriting the view in etcd, as requested");
+        etcd->must_overwrite = true;
+        return ERR_NONE;
+    }
+    if (!node->sidecar.can_run)
+        return ERR_CANNOT_RUN_ETCD;
+    server_log("warning", "starting a new etcd on this node, as requested");
+    plan_forced_view(next);
+    next->etcd.generation = next->number;
+    etcd_group_add(&next->etcd, &node->self);
+    view_adopt_proposal(next);
+    return ERR_NONE;
+}
+
+/* ---- Deciding what to send to etcd. */
+
+/* Rule 6. Return true if this node, which has no view, may create the first.
+ *
+ * An empty directory does not prove that the cluster is new, since the real
+ * disk may not be mounted. So every founder's etcd must have told us that it
+ * is empty, and no other node may have tried to connect to us recently. */
+static bool node_may_found(const struct etcd *etcd) {
+    bool is_founder = node->sidecar.server != NULL;
+    bool is_quiet = node->now >= node->planner.found_after;
+
+    if (node->identity == IDENTITY_JOINED)
+        return false;
+    if (!is_founder && node->flags.etcd == NULL)
+        return false;
+    if (etcd->is_down && (is_founder || !is_quiet))
+        plan_note_obstacle(
+            "it creates a new cluster only when all founders are running and "
+            "no existing cluster expects a node here; start the other "
+            "founders, or else check that -dataPath is mounted, or use -join");
+    return is_quiet &&
+           etcd->empty_count >= (is_founder ? etcd->server_count : 1);
+}
+
+/* Start a swap if the view should change. Return true if we did. */
+static bool etcd_propose(struct etcd *etcd, struct view *next) {
+    const struct view *view = node->view;
+    struct etcd_server *own_server = node->sidecar.server;
+
+    if (view == NULL) {
+        if (!node_may_found(etcd))
+            return false;
+        plan_first_view(next);
+        etcd_swap(etcd, own_server != NULL ? own_server : etcd->server,
+                  empty_slice);
+    } else if (etcd->must_overwrite) {
+        plan_forced_view(next);
+        etcd_swap(etcd, etcd_next_server(etcd), buf_slice(&etcd->stored_text));
+    } else if (view_is_seal(view)) {
+        /* Rules 2 and 3. */
+        if (!sidecar_is_running(&node->sidecar))
+            return false;
+        assert(etcd->generation == view->etcd.generation);
+        plan_begin(next);
+        etcd_swap(etcd, own_server, empty_slice);
+    } else {
+        if (!plan_next_view(next) && !plan_seal(next))
+            return false;
+        etcd_swap(etcd, etcd_next_working_server(etcd), buf_slice(&view->text));
+    }
+    return true;
+}
+
+/* Return true if we should ask the node in -join where etcd is. We do that at
+ * first, and again if the servers that we know fail before we have joined. */
+static bool etcd_needs_discovery(const struct etcd *etcd) {
+    if (node->flags.join == NULL || node->sidecar.server != NULL)
+        return false;
+    if (etcd->server_count == 0)
+        return true;
+    return node->my_slot == NO_SLOT && etcd->is_down &&
+           node->now >= etcd->next_discovery_at;
+}
+
+/* Make the next call to etcd, if one is due. This runs on every tick. */
+static void view_step(struct etcd *etcd) {
+    bool has_expired =
+        etcd->conn == NULL ||
+        node->runtime > etcd->call_started_runtime + ETCD_TIMEOUT_MS;
+
+    if (etcd->call != CALL_NONE && has_expired)
+        etcd_fail_call(etcd, etcd_unreachable);
+    if (node->view != NULL &&
+        (node->my_slot == NO_SLOT || sidecar_has_failed(&node->sidecar)))
+        node->self.etcd_port = sidecar_choose_port(&node->sidecar);
+
+    /* A poll may be stuck at a paused server, so a swap does not wait for
+     * it. */
+    if (etcd->call == CALL_SWAP || etcd->call == CALL_DISCOVER ||
+        node->now < etcd->retry_at)
+        return;
+    if (etcd_needs_discovery(etcd)) {
+        etcd->next_discovery_at = node->now + ETCD_POLL_MS;
+        etcd_start_call(etcd, CALL_DISCOVER, &etcd->join_node, "");
+        return;
+    }
+    if (etcd_propose(etcd, &node->planner.proposal))
+        return;
+    if (etcd->call == CALL_NONE && node->now >= etcd->next_poll_at)
+        etcd_poll(etcd);
+}
+
+/* A standalone node has nobody to disagree with, so it needs no etcd. */
+static void view_step_standalone(void) {
+    struct view *next = &node->planner.proposal;
+
+    if (node->view == NULL)
+        plan_first_view(next);
+    else if (!plan_next_view(next))
+        return;
+    view_adopt_proposal(next);
 }
 
 /* -------------------------------------------------------- Request processing
@@ -7161,11 +8091,11 @@ static bool
 partition_is_transferring_leadership(const struct partition *partition) {
     const struct etcd *etcd = &node->etcd;
 
-    if (!etcd->is_calling || !etcd->is_swap || etcd->is_down)
+    if (etcd->call != CALL_SWAP || etcd->is_down)
         return false;
     if (node->runtime >= etcd->call_started_runtime + TRANSFER_PAUSE_MS)
         return false;
-    return node->planner.proposal->replica_sets[partition->id].slots[0] !=
+    return node->planner.proposal.replica_sets[partition->id].slots[0] !=
            node->my_slot;
 }
 
@@ -8125,8 +9055,10 @@ static const char help_text[] =
     "curl $/_health  # Check that this node is running.\n"
     "curl $/_ready  # Check that it is serving, and list any problems.\n"
     "curl $/_metrics  # Get metrics for Prometheus.\n"
+    "curl $/_etcd  # Show where etcd runs.\n"
     "curl -X DELETE $/_nodes/delete/NAME  # Decommission a node.\n"
     "curl -X DELETE '$/_nodes/delete/NAME?force'  # Even if data is lost.\n"
+    "curl -X DELETE '$/_etcd?force'  # Replace a lost etcd; see the README.\n"
     "\nA key can have up to 1024 bytes. Write a leading underscore as %5F.\n";
 
 static void render_help(struct buf *out) {
@@ -8144,25 +9076,36 @@ static void render_health(struct buf *out) {
     buf_add_text(out, "ok\n");
 }
 
+static void render_etcd_urls(struct buf *out) {
+    for (unsigned i = 0; i < node->etcd.server_count; i++) {
+        const struct endpoint *endpoint = &node->etcd.servers[i].endpoint;
+
+        buf_printf(out, "%shttp://%s:%u", i > 0 ? "," : "", endpoint->host,
+                   endpoint->port);
+    }
+    buf_add_text(out, "\n");
+}
+
+/* List the reasons why etcd might not be there when the next node fails. */
 static void render_etcd_problems(struct buf *out) {
     const struct etcd *etcd = &node->etcd;
-    unsigned working_count = 0;
 
+    if (etcd->is_down)
+        buf_add_text(
+            out, "degraded: etcd is down, so there is no failover; if it is "
+                 "lost for good, see \"Recovering etcd\" in the README\n");
+    if (etcd_is_moving())
+        buf_add_text(
+            out, "degraded: etcd is moving to other nodes; if this persists, "
+                 "check that the nodes can reach each other's etcd ports\n");
+    else if (node->view->etcd.count == 1 &&
+             node->ring.replica_count >= ETCD_MEMBERS_MIN)
+        buf_add_text(out, "degraded: etcd runs on only one node, so the "
+                          "cluster would not survive its loss; install etcd on "
+                          "the other nodes and restart them\n");
     for (unsigned i = 0; i < etcd->server_count; i++)
-        if (etcd->servers[i].problem == ETCD_OK)
-            working_count++;
-    for (unsigned i = 0; i < etcd->server_count; i++) {
-        const struct etcd_server *server = &etcd->servers[i];
-
-        if (server->problem == ETCD_OK)
-            continue;
-        buf_printf(out,
-                   "degraded: etcd at %s:%u %s; %u of %u members work, and "
-                   "failover needs %u; see \"Operations\" in the README\n",
-                   server->endpoint.host, server->endpoint.port,
-                   etcd_problem_texts[server->problem], working_count,
-                   etcd->server_count, etcd->server_count / 2 + 1);
-    }
+        if (!etcd_server_works(&etcd->servers[i]))
+            buf_printf(out, "degraded: %s\n", etcd->servers[i].problem);
 }
 
 static void render_node_problem(struct buf *out, unsigned slot) {
@@ -8230,13 +9173,14 @@ static void render_member_status(struct buf *out, unsigned slot) {
     buf_printf(out,
                "{\"name\":\"%s\",\"host\":\"%s:%u\",\"peer\":\"%s:%u\","
                "\"zone\":\"%s\",\"status\":\"%s\",\"alive\":%s,"
-               "\"health\":\"%s\",\"partitions\":%u,\"leads\":%u,"
+               "\"health\":\"%s\",\"etcd\":%s,\"partitions\":%u,\"leads\":%u,"
                "\"keys\":%" PRIu64 ",\"bytes\":%" PRIu64 "}",
                member->name, member->host, member->port, member->host,
                member->peer_port, member->zone, member_public_status(slot),
                peer_is_unreachable(slot) ? "false" : "true",
-               health_names[node_health(slot)], replica_count, leader_count,
-               report->keys, report->bytes);
+               health_names[node_health(slot)],
+               view_has_etcd_on(node->view, member) ? "true" : "false",
+               replica_count, leader_count, report->keys, report->bytes);
 }
 
 static void render_member_address(struct buf *out, unsigned slot) {
@@ -8443,6 +9387,7 @@ static const struct page {
 } page_table[] = {
     {"/", "text/plain", NEEDS_NOTHING, render_help},
     {"/_health", "text/plain", NEEDS_NOTHING, render_health},
+    {"/_etcd", "text/plain", NEEDS_NOTHING, render_etcd_urls},
     {"/_ready", "text/plain", NEEDS_READINESS, render_ready},
     {"/_metrics", "text/plain; version=0.0.4", NEEDS_NOTHING, render_metrics},
     {"/_ring", "text/html; charset=utf-8", NEEDS_MEMBERSHIP, render_ring},
@@ -8488,6 +9433,13 @@ static bool node_is_isolated(void) {
     return true;
 }
 
+/* Return what keeps this node from joining the cluster. */
+static const char *node_join_obstacle(void) {
+    if (node->planner.join_obstacle != NULL)
+        return node->planner.join_obstacle;
+    return node->etcd.is_down ? node->etcd.problem : "retry later";
+}
+
 /* Check that this node meets a requirement. Fill in `detail` if the error has
  * one. */
 static enum error node_check_requirement(enum requirement requirement,
@@ -8496,8 +9448,10 @@ static enum error node_check_requirement(enum requirement requirement,
         return ERR_NONE;
     if (!node->recovery.is_startup_done)
         return ERR_READING_LOGS;
-    if (node->my_slot == NO_SLOT)
+    if (node->my_slot == NO_SLOT) {
+        snprintf(detail, DETAIL_TEXT_MAX, "%s", node_join_obstacle());
         return ERR_NOT_A_MEMBER;
+    }
     if (requirement == NEEDS_MEMBERSHIP)
         return ERR_NONE;
     if (node_is_stopping())
@@ -8555,9 +9509,22 @@ static bool member_has_successor(unsigned leaving_slot) {
     return false;
 }
 
+/* Return true if an unreachable member cannot be evicted from all of its
+ * partitions, because too few of their other replicas are reachable. */
+static bool member_is_indispensable(unsigned slot) {
+    for (unsigned i = 0; i < node->partition_count; i++) {
+        const struct partition *partition = &node->partitions[i];
+
+        if (replica_set_contains(partition->replicas, slot) &&
+            partition_reachable_replicas(partition) < cluster_quorum())
+            return true;
+    }
+    return false;
+}
+
 /* Have our next proposal mark a member as leaving. A live member then hands
- * over its partitions before it exits. An unreachable one must already have
- * been evicted from all of them, unless the removal is forced. */
+ * over its partitions before it exits. An unreachable one is evicted from them,
+ * which needs a quorum unless the removal is forced. */
 static enum error admin_decommission(struct slice name, bool is_forced) {
     unsigned slot = member_find_by_name(name);
 
@@ -8570,7 +9537,7 @@ static enum error admin_decommission(struct slice name, bool is_forced) {
     }
     if (!member_has_successor(slot))
         return ERR_LAST_NODE;
-    if (is_unreachable && view_has_replicas_on(node->view, slot))
+    if (is_unreachable && member_is_indispensable(slot))
         return ERR_NODE_HAS_DATA;
     node->peers[slot].requested_status = MEMBER_LEAVING;
     return ERR_NONE;
@@ -8588,6 +9555,9 @@ static enum route route_find(const struct http *http) {
     if (http->method == HTTP_DELETE &&
         slice_starts_with(http->path, DECOMMISSION_PATH))
         return ROUTE_DECOMMISSION;
+    if (http->method == HTTP_DELETE && slice_equals(http->path, "/_etcd") &&
+        slice_equals(http->query, "force"))
+        return ROUTE_ETCD_RESTART;
     if (slice_starts_with(http->path, REPLICAS_PATH))
         return ROUTE_REPLICAS;
     if (slice_equals(http->path, "/") && http->query.len > 0)
@@ -8652,6 +9622,8 @@ static enum error route_request(struct client *client) {
     enum error error = route_check_method(route, http);
 
     client->route = route;
+    if (route == ROUTE_ETCD_RESTART)
+        return ERR_NONE;
     if (error != ERR_NONE)
         return error;
     if (route == ROUTE_LISTING)
@@ -8952,13 +9924,16 @@ static void respond_replicas(struct conn *conn) {
     buf_free(&body);
 }
 
-static void respond_decommission(struct conn *conn) {
+static void respond_admin(struct conn *conn) {
     const struct http *http = &conn->client.http;
     struct slice name = buf_slice(&conn->client.key);
     enum error error = ERR_BAD_SECRET;
 
     if (admin_is_authorized(http))
-        error = admin_decommission(name, slice_equals(http->query, "force"));
+        error =
+            conn->client.route == ROUTE_ETCD_RESTART
+                ? etcd_force_restart(&node->etcd)
+                : admin_decommission(name, slice_equals(http->query, "force"));
     if (error != ERR_NONE) {
         respond_error(conn, error, "");
         return;
@@ -8977,6 +9952,9 @@ static void client_execute(struct conn *conn) {
         page != NULL ? page->requirement : NEEDS_MEMBERSHIP;
     char detail[DETAIL_TEXT_MAX];
 
+    /* Without etcd, a node that has restarted cannot become a member. */
+    if (client->route == ROUTE_ETCD_RESTART && node->view != NULL)
+        requirement = NEEDS_NOTHING;
     detail[0] = '\0';
     enum error error = node_check_requirement(requirement, detail);
 
@@ -9002,7 +9980,8 @@ static void client_execute(struct conn *conn) {
         respond_replicas(conn);
         break;
     case ROUTE_DECOMMISSION:
-        respond_decommission(conn);
+    case ROUTE_ETCD_RESTART:
+        respond_admin(conn);
         break;
     }
 }
@@ -9214,7 +10193,7 @@ static bool client_step(struct conn *conn) {
  * explanation if anything is wrong.
  */
 
-#define PORT_MAX 65535
+#define DEFAULT_HOST "127.0.0.1"
 
 enum flag_kind {
     FLAG_TEXT,
@@ -9237,7 +10216,7 @@ static const struct flag {
 } flag_table[] = {
     {"name", FLAG_WORD, FIELD(name), NODE_NAME_MAX, "node1",
      "this node's name, unique in the cluster"},
-    {"host", FLAG_WORD, FIELD(host), HOST_MAX, "127.0.0.1",
+    {"host", FLAG_WORD, FIELD(host), HOST_MAX, DEFAULT_HOST,
      "address at which clients and nodes reach this node"},
     {"listen", FLAG_TEXT, FIELD(listen), 0, NULL,
      "address to bind (default: -host)"},
@@ -9248,6 +10227,8 @@ static const struct flag {
     {"dataPath", FLAG_TEXT, FIELD(data_path), 0, "data", "data directory"},
     {"initialCluster", FLAG_TEXT, FIELD(initial_cluster), 0, NULL,
      "NAME=URL,...: the founding nodes and their etcd peer URLs"},
+    {"join", FLAG_TEXT, FIELD(join), 0, NULL,
+     "http://HOST:PORT of any running node: join its cluster"},
     {"add", FLAG_SWITCH, FIELD(add), 0, "false",
      "join the nodes in -initialCluster instead of founding"},
     {"etcd", FLAG_TEXT, FIELD(etcd), 0, NULL,
@@ -9263,7 +10244,7 @@ static const struct flag {
     {"maxValue", FLAG_NUMBER, FIELD(max_value), VALUE_MAX, "8G",
      "largest value in bytes; K, M or G may follow"},
     {"secretFile", FLAG_TEXT, FIELD(secret_file), 0, NULL,
-     "file with the secret for peers and for decommissioning"},
+     "file with the secret for peers and for administration"},
     {"salvage", FLAG_SWITCH, FIELD(salvage), 0, "false",
      "repair the data directory, report the losses and exit"},
     {"dump", FLAG_TEXT, FIELD(dump), 0, NULL,
@@ -9282,6 +10263,10 @@ static void flags_print_help(void) {
          "\nRun a cluster of one node with an etcd sidecar, which others can "
          "join:\n"
          "  ./estoraje -initialCluster node1=http://127.0.0.1:2380\n"
+         "\nAdd a second node to that cluster:\n"
+         "  ./estoraje -name node2 -port 8001 -peerPort 9001 -dataPath data2 "
+         "\\\n"
+         "      -join http://127.0.0.1:8000\n"
          "\nFlags and their defaults:");
     for (size_t i = 0; i < ARRAY_LENGTH(flag_table); i++) {
         const struct flag *flag = &flag_table[i];
@@ -9394,89 +10379,116 @@ static void flags_parse(struct flags *flags, char **arguments) {
     }
 }
 
-/* Parse the http://host:port at the start of a comma-separated list. Return
- * false if it is malformed. */
-static bool url_parse(const char *url, struct endpoint *endpoint) {
-    bool is_ipv6 = slice_starts_with(slice_of(url), "http://[");
-    char next = ',';
-    int fields = sscanf(url,
-                        is_ipv6 ? "http://[%255[0-9a-fA-F:.]]:%5u%c"
-                                : "http://%255[-0-9a-zA-Z._]:%5u%c",
-                        endpoint->host, &endpoint->port, &next);
+/* ---- Finding the cluster. */
 
-    if (fields < 2 || (next != ',' && next != '/'))
-        return false;
-    return endpoint->port > 1 && endpoint->port <= PORT_MAX;
+static bool host_is_wildcard(const char *host) {
+    return strcmp(host, "0.0.0.0") == 0 || strcmp(host, "::") == 0;
 }
 
-/* Add the server at the start of `url` to etcd.servers, and return it. Return
- * NULL if the URL is malformed or there are too many servers. */
-static struct endpoint *etcd_add_server(struct etcd *etcd, struct slice url) {
-    if (etcd->server_count == ETCD_SERVERS_MAX)
-        return NULL;
-    struct endpoint *endpoint = &etcd->servers[etcd->server_count++].endpoint;
-    return url_parse((const char *)url.data, endpoint) ? endpoint : NULL;
+static bool host_is_loopback(const char *host) {
+    struct endpoint endpoint = endpoint_lookup(host, 0);
+    const struct sockaddr_in *ipv4 = (void *)&endpoint.address;
+    const struct sockaddr_in6 *ipv6 = (void *)&endpoint.address;
+
+    if (endpoint.address.ss_family == AF_INET6)
+        return IN6_IS_ADDR_LOOPBACK(&ipv6->sin6_addr);
+    return ntohl(ipv4->sin_addr.s_addr) >> 24 == 127;
 }
 
-static void NORETURN exit_bad_etcd_list(const char *usage, struct slice item) {
+static void NORETURN exit_unreachable_host(const struct flags *flags) {
     exit_with(EXIT_NO_RESTART,
-              "invalid list entry \"%.*s\"; expected %shttp://host:port,... "
-              "with up to %d entries",
-              (int)item.len, (const char *)item.data, usage, ETCD_SERVERS_MAX);
+              "other nodes would not be able to reach this node at -host %s; "
+              "set -host to this machine's external address, and -listen if it "
+              "must bind a different one",
+              flags->host);
 }
 
-static void flags_parse_etcd(const struct flags *flags) {
-    struct slice list = slice_of(flags->etcd), url;
+/* Exit if another node is on a different machine, but could not connect to us.
+ * That happens if -host was forgotten, or if it is a hostname that this machine
+ * resolves to a loopback address. */
+static void exit_if_hidden_from(const struct endpoint *other) {
+    const struct flags *flags = &node->flags;
+    bool is_hidden = strcmp(flags->host, DEFAULT_HOST) == 0 ||
+                     host_is_loopback(flags->listen);
 
-    while (comma_list_next(&list, &url))
-        if (etcd_add_server(&node->etcd, url) == NULL)
-            exit_bad_etcd_list("-etcd ", url);
+    if (is_hidden && !host_is_loopback(other->host))
+        exit_unreachable_host(flags);
 }
 
+static void NORETURN exit_bad_urls(const char *flag_name, const char *value,
+                                   const char *expected) {
+    exit_with(EXIT_NO_RESTART, "invalid value \"%s\" for -%s; expected %s",
+              value, flag_name, expected);
+}
+
+/* Make the founders' sidecars our etcd servers, and find our own entry. */
 static void flags_parse_initial_cluster(const struct flags *flags) {
     struct slice list = slice_of(flags->initial_cluster), url, name;
-    bool is_listed = false;
-
-    /* sidecar_format_command() passes the list to a shell in single quotes. */
-    bool has_quote = strchr(flags->initial_cluster, '\'') != NULL;
 
     while (comma_list_next(&list, &url)) {
-        struct endpoint *endpoint = NULL;
+        struct etcd_server *server = NULL;
 
-        if (!has_quote && slice_split(&url, '=', &name))
-            endpoint = etcd_add_server(&node->etcd, url);
-        if (endpoint == NULL)
-            exit_bad_etcd_list("-initialCluster name=", url);
-        endpoint->port--; /* A sidecar's client port precedes its peer port. */
-        if (slice_equals(name, flags->name)) {
-            is_listed = true;
-            node->sidecar.server = node->etcd.server_count - 1;
-        }
+        if (slice_split(&url, '=', &name))
+            server = etcd_add_url(&node->etcd, url);
+        if (server == NULL)
+            exit_bad_urls("initialCluster", flags->initial_cluster,
+                          "NAME=http://HOST:PORT,... with up to 16 entries");
+        exit_if_hidden_from(&server->endpoint);
+        server->endpoint.port--; /* The client port precedes the peer port. */
+        if (!slice_equals(name, flags->name))
+            continue;
+        node->self.etcd_port = server->endpoint.port;
+        if (!flags->add)
+            node->sidecar.server = server;
     }
-    if (!is_listed && !flags->add)
+    if (node->sidecar.server == NULL && !flags->add)
         exit_with(EXIT_NO_RESTART,
                   "this node (%s) is not listed in -initialCluster; list it, "
-                  "or use -add to join a running cluster",
+                  "or use -join to join a running cluster",
                   flags->name);
 }
 
-/* Read the start of a file as a string. Leave `text` unchanged if the file
- * cannot be opened. */
-static void file_read_text(const char *name, char *text, size_t size) {
-    int fd = open(name, O_RDONLY | O_CLOEXEC);
+/* Apply whichever of -initialCluster, -join and -etcd was given, if any. */
+static void flags_apply_cluster(const struct flags *flags) {
+    struct etcd *etcd = &node->etcd;
+    unsigned given_count = 0;
 
-    if (fd < 0)
-        return;
-    text[file_read_at(fd, text, size - 1, 0)] = '\0';
-    close(fd);
+    if (flags->initial_cluster != NULL) {
+        given_count++;
+        flags_parse_initial_cluster(flags);
+    } else if (flags->add) {
+        exit_with(EXIT_NO_RESTART, "-add requires -initialCluster; use -join "
+                                   "http://HOST:PORT instead");
+    }
+    if (flags->join != NULL) {
+        given_count++;
+        if (!url_parse(flags->join, &etcd->join_node.endpoint))
+            exit_bad_urls("join", flags->join, "http://HOST:PORT");
+        exit_if_hidden_from(&etcd->join_node.endpoint);
+    }
+    if (flags->etcd != NULL) {
+        given_count++;
+        if (!etcd_set_urls(etcd, slice_of(flags->etcd)))
+            exit_bad_urls("etcd", flags->etcd,
+                          "http://HOST:PORT,... with up to 16 entries");
+    }
+    if (given_count > 1)
+        exit_with(EXIT_NO_RESTART, "-initialCluster, -join and -etcd cannot be "
+                                   "combined; use one of them");
+    node->is_clustered = given_count == 1;
 }
+
+/* ---- The remaining flags. */
 
 /* Load the first line of the secret file. Trailing blanks are removed, because
  * they could not be sent in an HTTP header. */
 static void secret_load(const char *path) {
+    struct buf text = {0};
     char *secret = node->secret;
 
-    file_read_text(path, secret, sizeof node->secret);
+    file_read(path, &text);
+    snprintf(secret, sizeof node->secret, "%s", buf_string(&text));
+    buf_free(&text);
     size_t len = strcspn(secret, "\r\n");
     while (len > 0 && isblank((unsigned char)secret[len - 1]))
         len--;
@@ -9490,62 +10502,14 @@ static void secret_load(const char *path) {
                   path);
 }
 
-static bool host_is_wildcard(const char *host) {
-    return strcmp(host, "0.0.0.0") == 0 || strcmp(host, "::") == 0;
-}
+/* Return the address that stands for all addresses of both families. */
+static const char *wildcard_address(void) {
+    int fd = socket_bind("::", 0);
 
-/* Return true if a host resolves to a loopback address. `resolve_flags` is
- * passed to endpoint_resolve(). */
-static bool host_has_loopback_address(const char *host, int resolve_flags) {
-    struct endpoint endpoint = {.port = 1};
-    const struct sockaddr_in *ipv4 = (void *)&endpoint.address;
-    const struct sockaddr_in6 *ipv6 = (void *)&endpoint.address;
-
-    snprintf(endpoint.host, sizeof endpoint.host, "%s", host);
-    endpoint_resolve(&endpoint, resolve_flags);
-    if (endpoint.address.ss_family == AF_INET6)
-        return IN6_IS_ADDR_LOOPBACK(&ipv6->sin6_addr);
-    return ntohl(ipv4->sin_addr.s_addr) >> 24 == 127;
-}
-
-static bool host_resolves_to_loopback(const char *host) {
-    return host_has_loopback_address(host, 0);
-}
-
-/* Return true for "localhost" and for numeric addresses such as 127.0.0.1. */
-static bool host_is_explicit_loopback(const char *host) {
-    return strcmp(host, "localhost") == 0 ||
-           host_has_loopback_address(host, AI_NUMERICHOST);
-}
-
-static bool flags_name_remote_founder(const struct flags *flags) {
-    if (flags->initial_cluster == NULL)
-        return false;
-    for (unsigned i = 0; i < node->etcd.server_count; i++)
-        if (!host_resolves_to_loopback(node->etcd.servers[i].endpoint.host))
-            return true;
-    return false;
-}
-
-/* Return true for the common mistakes that would keep other nodes from
- * connecting to this one. */
-static bool flags_host_is_unusable(const struct flags *flags) {
-    /* A wildcard is not an address that anyone can connect to. */
-    if (host_is_wildcard(flags->host))
-        return true;
-    if (node_is_standalone())
-        return false;
-
-    /* -listen 0.0.0.0 suggests a container, where -host must be set as well. */
-    if (host_is_wildcard(flags->listen))
-        return host_is_explicit_loopback(flags->host);
-
-    /* Loopback is right for a cluster on one machine, and wrong otherwise. */
-    if (host_is_explicit_loopback(flags->listen))
-        return flags_name_remote_founder(flags);
-
-    /* Many systems resolve their own hostname to a loopback address. */
-    return host_resolves_to_loopback(flags->listen);
+    if (fd < 0)
+        return "0.0.0.0"; /* This machine has no IPv6. */
+    close(fd);
+    return "::";
 }
 
 /* Check the flags against each other, and derive the node's settings from them.
@@ -9558,36 +10522,21 @@ static void flags_apply(struct flags *flags) {
         exit_with(EXIT_NO_RESTART,
                   "invalid value \"%s\" for -sync; expected always or second",
                   flags->sync);
-    if (flags->initial_cluster != NULL && flags->etcd != NULL)
-        exit_with(
-            EXIT_NO_RESTART,
-            "-initialCluster and -etcd cannot be combined; use one of them");
-    if (flags->add && flags->initial_cluster == NULL)
-        exit_with(EXIT_NO_RESTART, "-add requires -initialCluster with the "
-                                   "founders of the cluster to join");
-    if (flags->initial_cluster != NULL)
-        flags_parse_initial_cluster(flags);
-    if (flags->etcd != NULL)
-        flags_parse_etcd(flags);
-    if (flags->secret_file != NULL)
-        secret_load(flags->secret_file);
+    if (host_is_wildcard(flags->host))
+        exit_unreachable_host(flags);
     if (flags->listen == NULL)
         flags->listen = flags->host;
+    if (host_is_wildcard(flags->listen))
+        flags->listen = wildcard_address();
     if (flags->zone == NULL)
         flags->zone = flags->host;
-    if (flags_host_is_unusable(flags))
-        exit_with(
-            EXIT_NO_RESTART,
-            "other nodes would not be able to reach this node at -host %s; set "
-            "-host to this machine's external address, and -listen if it "
-            "must bind a different one",
-            flags->host);
+    if (flags->secret_file != NULL)
+        secret_load(flags->secret_file);
+    flags_apply_cluster(flags);
 
-    bool is_ipv6 = strchr(flags->host, ':') != NULL;
     snprintf(self->name, sizeof self->name, "%s", flags->name);
     snprintf(self->zone, sizeof self->zone, "%s", flags->zone);
-    snprintf(self->host, sizeof self->host, is_ipv6 ? "[%s]" : "%s",
-             flags->host);
+    host_format(self->host, flags->host);
 }
 
 /* ------------------------------------------------------------- Data directory
@@ -9601,10 +10550,10 @@ static void flags_apply(struct flags *flags) {
  *   NNN.log    the log of partition NNN; NNN.new while it is being compacted
  *   NNN.bad    a replaced log that may still be of use to the operator
  *   node       this node's identity
- *   view       a copy of the latest view
+ *   view       the latest view, and view.synced; see "Saved state"
  *   reserve.N  disk space that is set aside for deletes
  *   lock       locked while a process uses the directory
- *   etcd/      the etcd sidecar's data, if there is one; it logs to etcd.log
+ *   etcd-G/    the data of our etcd member in generation G; it logs to etcd.log
  */
 
 #define DEFAULT_REPLICAS   3
@@ -9613,20 +10562,12 @@ static void flags_apply(struct flags *flags) {
 /* ---- Opening the directory. */
 
 /* Parse the text that identity_save() wrote, and store the cluster's settings
- * and our directory id. Return IDENTITY_NONE if the text is corrupt. */
+ * and our directory id. Return IDENTITY_NONE if the text is malformed. */
 static enum identity_state identity_parse(const char *text, unsigned *format) {
-    const char *checksum_line = next_line(text);
     int len = cluster_parse(text, format, &node->cluster);
-    char word[8];
+    char word[8] = "";
 
-    if (len == 0 || checksum_line == NULL)
-        return IDENTITY_NONE;
-    size_t first_line_len = (size_t)(checksum_line - text);
-    if (strtoull(checksum_line, NULL, 16) != checksum(text, first_line_len, 0))
-        return IDENTITY_NONE;
-    if (sscanf(text + len, "%" SCNx64 " %7s", &node->self.directory_id, word) !=
-        2)
-        return IDENTITY_NONE;
+    sscanf(text + len, "%" SCNx64 " %7s", &node->self.directory_id, word);
     for (enum identity_state state = IDENTITY_NEW; state <= IDENTITY_JOINED;
          state++)
         if (strcmp(word, identity_words[state]) == 0)
@@ -9651,20 +10592,21 @@ static void cluster_generate(struct cluster *cluster,
 /* Load our identity from the file "node", or create one in a new directory.
  * Return the directory's disk format. */
 static unsigned identity_load(void) {
-    char text[512] = "";
+    struct buf text = {0};
     unsigned format = DISK_FORMAT;
+    bool is_intact = state_file_read("node", &text);
+    bool is_expected = text.len > 0 || access("view", F_OK) == 0;
 
-    file_read_text("node", text, sizeof text);
-    node->identity = identity_parse(text, &format);
+    node->identity = identity_parse(buf_string(&text), &format);
+    buf_free(&text);
     if (format != DISK_FORMAT && format != OLD_DISK_FORMAT)
         exit_other_format("node", format);
-    if (node->identity == IDENTITY_NONE) {
-        if (text[0] != '\0' || access("view", F_OK) == 0)
-            exit_with(EXIT_FAILURE,
-                      "%s/node is missing or corrupt; restore it from a backup",
-                      node->flags.data_path);
+    if (!is_intact && is_expected)
+        exit_with(EXIT_FAILURE,
+                  "%s/node is missing or corrupt; restore it from a backup",
+                  node->flags.data_path);
+    if (node->identity == IDENTITY_NONE)
         node->self.directory_id = random_id();
-    }
     if (!node_has_logs())
         cluster_generate(&node->cluster, &node->flags);
     return format;
@@ -9699,7 +10641,7 @@ static void directory_open(const char *path) {
         !node->flags.salvage)
         exit_with(EXIT_FAILURE,
                   "%s belongs to a cluster; start this node with "
-                  "-initialCluster or -etcd",
+                  "-join, -initialCluster or -etcd",
                   path);
 
     /* A new node in a cluster has no logs, and learns the number of partitions
@@ -9718,6 +10660,17 @@ static void directory_open(const char *path) {
         identity_save(node->identity);
     }
     disk_check_space();
+}
+
+/* Adopt the newer of the two saved views, if there is one. */
+static void view_load(void) {
+    struct view *latest = view_read_file("view");
+    struct view *synced = view_read_file("view.synced");
+    bool uses_latest =
+        latest != NULL && (synced == NULL || latest->number >= synced->number);
+
+    view_free(uses_latest ? synced : latest);
+    view_adopt(uses_latest ? latest : synced);
 }
 
 /* ---- Printing a log. */
@@ -9969,133 +10922,40 @@ static void directory_salvage(const char *path) {
 /* -------------------------------------------------------------------- Startup
  *
  * node_start() parses the command line, opens the data directory and the client
- * port, and starts the worker threads and the etcd sidecar. The event loop does
- * the rest: it recovers the logs, opens the peer port, joins the view, catches
- * up, and finally prints "ready".
+ * port, starts the worker threads, and loads the saved view. The event loop
+ * does the rest: it starts the etcd sidecar, recovers the logs, opens the peer
+ * port, joins the view, catches up, and finally prints "ready".
  */
 
 #define LISTEN_BACKLOG 1024
 #define WORKER_COUNT   32 /* Slow DNS lookups must not hold up syncs. */
 
-/* ---- The etcd sidecar.
- *
- * Each founding node runs one etcd member as a child process. The sidecar must
- * not outlive the node, even after kill -9. We therefore start a shell, which
- * does two things. It starts a background job that waits on a pipe from this
- * process, and it replaces itself with etcd. When this process dies, the pipe
- * is closed, and the job kills etcd. */
+/* Listen on a host and port, or on any free port if `port` is 0. Return the
+ * port, or 0 with errno set. */
+static unsigned listener_open(enum conn_kind kind, const char *host,
+                              unsigned port) {
+    struct sockaddr_in6 address;
+    socklen_t address_len = sizeof address;
+    int fd = socket_bind(host, port);
 
-/* Append the shell command that runs the sidecar. */
-static void sidecar_format_command(struct buf *out) {
-    const struct flags *flags = &node->flags;
-    const struct endpoint *endpoint =
-        &node->etcd.servers[node->sidecar.server].endpoint;
-    bool is_ipv6 = strchr(endpoint->host, ':') != NULL;
-    bool is_hostname = !is_ipv6 && !isdigit((unsigned char)endpoint->host[0]);
-
-    /* etcd cannot bind to a hostname. */
-    bool binds_all = is_hostname || strcmp(flags->listen, flags->host) != 0;
-
-    buf_printf(out, is_ipv6 ? "host=[%s]; " : "host=%s; ", endpoint->host);
-    buf_printf(out, "bind=%s; client_port=%u; peer_port=%u; ",
-               binds_all ? "0.0.0.0" : "$host", endpoint->port,
-               endpoint->port + 1);
-    buf_add_text(out,
-                 "exec 3<&0; { read -r line; kill $$; } <&3 2>/dev/null & ");
-
-    /* Proxy settings or ETCD_ variables in our environment would affect
-     * etcd. */
-    buf_add_text(out, "exec env -i PATH=\"$PATH\" ${ETCD_UNSUPPORTED_ARCH:+"
-                      "ETCD_UNSUPPORTED_ARCH=$ETCD_UNSUPPORTED_ARCH} ");
-    buf_printf(out,
-               "etcd --name %s --data-dir etcd "
-               "--initial-cluster '%s' --initial-cluster-token estoraje "
-               "--initial-advertise-peer-urls http://$host:$peer_port "
-               "--listen-peer-urls http://$bind:$peer_port "
-               "--advertise-client-urls http://$host:$client_port "
-               "--listen-client-urls http://$bind:$client_port ",
-               flags->name, flags->initial_cluster);
-
-    /* Fast elections shorten failover, and dropping old views saves memory. */
-    buf_add_text(out, "--heartbeat-interval 50 --election-timeout 500 "
-                      "--snapshot-count 1000 --auto-compaction-mode revision "
-                      "--auto-compaction-retention 100 "
-                      "--logger zap --log-level error "
-                      "</dev/null >etcd.log 2>&1 3<&-");
-}
-
-/* Start the sidecar if this node should have one and it is not running. */
-static void sidecar_ensure_running(struct sidecar *sidecar) {
-    struct buf command = {0};
-    int lifeline[2];
-
-    if (node->flags.initial_cluster == NULL || node->flags.add)
-        return;
-    if (sidecar->pid > 0 && waitpid(sidecar->pid, NULL, WNOHANG) == 0)
-        return;
-    if (pipe(lifeline) != 0)
-        return;
-    if (sidecar->lifeline_fd > 0)
-        close(sidecar->lifeline_fd); /* This ends the previous shell's job. */
-    sidecar->lifeline_fd = lifeline[1];
-    fcntl(sidecar->lifeline_fd, F_SETFD, FD_CLOEXEC);
-
-    server_log("info", "starting the etcd sidecar, which logs to %s/etcd.log",
-               node->flags.data_path);
-    sidecar_format_command(&command);
-    *buf_extend(&command, 1) = '\0';
-    sidecar->pid = fork();
-    if (sidecar->pid == 0) {
-        setpgid(0, 0); /* Ctrl-C must not stop etcd while we still need it. */
-        dup2(lifeline[0], STDIN_FILENO);
-        execl("/bin/sh", "sh", "-c", (char *)command.data, (char *)NULL);
-        _exit(127);
-    }
-    close(lifeline[0]);
-    buf_free(&command);
-}
-
-/* ---- Sockets, signals and threads. */
-
-/* Listen on a host and port. If *port is 0, set it to the port that the system
- * picks. Return 0 or an errno. */
-static int listener_open(enum conn_kind kind, const char *host,
-                         unsigned *port) {
-    struct endpoint endpoint = {.port = *port};
-    struct sockaddr *address = (struct sockaddr *)&endpoint.address;
-    int enabled = 1;
-
-    snprintf(endpoint.host, sizeof endpoint.host, "%s", host);
-    endpoint_resolve(&endpoint, AI_PASSIVE);
-    if (endpoint.address_len == 0)
-        return EADDRNOTAVAIL;
-    int fd = socket(address->sa_family, SOCK_STREAM, 0);
-    if (fd < 0)
-        return errno;
-    setsockopt(fd, SOL_SOCKET, SO_REUSEADDR, &enabled, sizeof enabled);
-    if (bind(fd, address, endpoint.address_len) != 0 ||
-        listen(fd, LISTEN_BACKLOG) != 0 ||
-        getsockname(fd, address, &endpoint.address_len) != 0) {
-        int error = errno;
-
-        close(fd);
-        return error;
-    }
-    /* The port is at the same offset in IPv4 and IPv6 addresses. */
-    *port = ntohs(((struct sockaddr_in *)address)->sin_port);
+    if (fd < 0 || listen(fd, LISTEN_BACKLOG) != 0)
+        return 0;
     conn_schedule(conn_create(fd, kind));
-    return 0;
+
+    /* The port is at the same offset in IPv4 and IPv6 addresses. */
+    getsockname(fd, (struct sockaddr *)&address, &address_len);
+    return ntohs(address.sin6_port);
 }
 
 /* Listen on the -listen address, and return the port. Exit on failure. */
 static unsigned listener_open_or_exit(enum conn_kind kind,
                                       uint64_t flag_value) {
-    unsigned port = (unsigned)flag_value;
-    int error = listener_open(kind, node->flags.listen, &port);
+    unsigned port =
+        listener_open(kind, node->flags.listen, (unsigned)flag_value);
 
-    if (error != 0)
-        exit_with(EXIT_FAILURE, "cannot listen on %s, port %u: %s",
-                  node->flags.listen, port, strerror(error));
+    if (port == 0)
+        exit_with(EXIT_FAILURE, "cannot listen on %s, port %" PRIu64 ": %s",
+                  node->flags.listen, flag_value, strerror(errno));
     return port;
 }
 
@@ -10171,10 +11031,14 @@ static void node_start(char **argv) {
     node->now = now_ms();
 
     node->planner.promote_after = node->now + PROMOTE_BATCH_MS;
+    node->planner.found_after = node->now + FOUND_DELAY_MS;
+    node->etcd.grace_end_runtime = ETCD_GRACE_MS;
     node->self.incarnation = random_id();
+    directory_open(flags->data_path);
+    if (node->is_clustered && flags->etcd == NULL)
+        sidecar_prepare(&node->sidecar);
     signals_install();
     workers_start(&node->workers);
-    directory_open(flags->data_path);
 
     /* Rule 8: our previous incarnation may have just granted a lease. */
     if (node->identity == IDENTITY_JOINED)
@@ -10184,9 +11048,10 @@ static void node_start(char **argv) {
 
     /* Some clients resolve "localhost" to ::1, so we also try to listen
      * there. */
-    if (host_resolves_to_loopback(flags->listen))
-        listener_open(CONN_CLIENT_LISTENER, "::1", &node->self.port);
-    sidecar_ensure_running(&node->sidecar);
+    if (host_is_loopback(flags->listen))
+        listener_open(CONN_CLIENT_LISTENER, "::1", node->self.port);
+    if (node->identity == IDENTITY_JOINED)
+        view_load();
 }
 
 /* ---------------------------------------------------------------- Event loop
@@ -10227,13 +11092,13 @@ static void node_start(char **argv) {
 /* The budget for all clients' buffers together. */
 #define CLIENT_MEMORY_MAX (256 * MIB)
 
-#define LINK_TIMEOUT_MS    2000 /* TCP would keep trying for minutes. */
-#define RESOLVE_AGAIN_MS   2000 /* An unreachable peer may have moved. */
-#define HEADER_TIMEOUT_MS  10000
-#define CLIENT_TIMEOUT_MS  75000 /* Load balancers often use 60 s. */
-#define LINGER_MS          2000  /* After our last response. */
-#define FULL_DISK_READY_MS 10000 /* See node_announce_ready(). */
-#define STATS_HOLD_MS      60000
+#define LINK_TIMEOUT_MS   2000 /* TCP would keep trying for minutes. */
+#define RESOLVE_AGAIN_MS  2000 /* An unreachable peer may have moved. */
+#define HEADER_TIMEOUT_MS 10000
+#define CLIENT_TIMEOUT_MS 75000 /* Load balancers often use 60 s. */
+#define LINGER_MS         2000  /* After our last response. */
+#define READY_WAIT_MS     10000 /* See node_announce_ready(). */
+#define STATS_HOLD_MS     60000
 
 /* These limits count from the signal to stop. Requests get the first two
  * seconds, and the final syncs get two more. */
@@ -10277,7 +11142,12 @@ static void handle_member_message(struct conn *link,
 /* Handle a message from another node. Return false if the link must be
  * closed. */
 static bool handle_message(struct conn *link, const struct message *message) {
-    if (node->view == NULL || !link_check_protocol(link, message))
+    /* The sender expects a member at our address; see node_may_found(). */
+    if (node->view == NULL) {
+        node->planner.found_after = node->now + FOUND_QUIET_MS;
+        return false;
+    }
+    if (!link_check_protocol(link, message))
         return false;
     if (link_awaits_hello(link))
         return handle_hello(link, message);
@@ -10288,7 +11158,8 @@ static bool handle_message(struct conn *link, const struct message *message) {
         return true;
     }
     if (message->type == MESSAGE_VIEW) {
-        view_adopt(view_parse(message->body), message->view.etcd_revision);
+        if (message->view_number > node->view->number)
+            view_adopt(view_parse(message->body));
         return true;
     }
     if (link->remote.slot == NO_SLOT ||
@@ -10318,10 +11189,8 @@ static void link_read(struct conn *link) {
 }
 
 static void etcd_read(struct conn *conn) {
-    if (conn_receive(conn) == 0)
-        return;
-    etcd_handle_response(&node->etcd, buf_slice(&conn->in));
-    conn_close(conn);
+    if (conn_receive(conn) != 0)
+        etcd_handle_response(&node->etcd, buf_string(&conn->in));
 }
 
 /* Buffer a client's input. A client that has finished sending may still be
@@ -10664,7 +11533,7 @@ static void loop_housekeeping(struct loop *loop) {
     gmtime_r(&now, &utc);
     strftime(node->http_date, sizeof node->http_date,
              "%a, %d %b %Y %H:%M:%S GMT", &utc);
-    sidecar_ensure_running(&node->sidecar);
+
     loop->is_accept_paused = false;
     conns_check_timeouts(loop);
     for (unsigned slot = 0; slot < NODES_MAX; slot++)
@@ -10707,14 +11576,16 @@ static void partitions_tick(void) {
     }
 }
 
-/* Print the "ready" line the first time that we have caught up. With a full
- * disk that may never happen, so in that case we only wait for a while. */
+/* Print the "ready" line the first time that we have caught up and etcd runs
+ * where it should. A full disk can prevent the former, and a firewall the
+ * latter, so in those cases we only wait for a while. */
 static void node_announce_ready(void) {
     if (node->has_been_ready || node->my_slot == NO_SLOT)
         return;
-    bool has_given_up =
-        disk_is_full() && node->now > node->member_since + FULL_DISK_READY_MS;
-    if (!node_is_caught_up() && !has_given_up)
+    bool has_waited = node->now > node->member_since + READY_WAIT_MS;
+    if (!node_is_caught_up() && !(has_waited && disk_is_full()))
+        return;
+    if (etcd_is_moving() && !has_waited)
         return;
     node->has_been_ready = true;
     if (node->flags.peer_port == 0)
@@ -10730,6 +11601,8 @@ static void loop_tick(struct loop *loop) {
     if (node->now >= loop->next_housekeeping_at)
         loop_housekeeping(loop);
     clients_limit_memory(loop);
+    etcd_follow_view(&node->etcd);
+    sidecar_step(&node->sidecar);
     if (!node->recovery.is_startup_done)
         return;
 
@@ -10738,7 +11611,10 @@ static void loop_tick(struct loop *loop) {
     if (node->self.peer_port == 0)
         node->self.peer_port =
             listener_open_or_exit(CONN_PEER_LISTENER, node->flags.peer_port);
-    view_step(&node->etcd);
+    if (node_is_standalone())
+        view_step_standalone();
+    else
+        view_step(&node->etcd);
     if (node->view == NULL)
         return;
     peers_tick();
@@ -10782,7 +11658,8 @@ static void loop_iterate(struct loop *loop) {
     uint64_t elapsed_ms = now_ms() - node->now;
 
     node->now += elapsed_ms;
-    node->runtime += min(elapsed_ms, RUNTIME_STEP_MAX_MS);
+    if (recovery->is_startup_done)
+        node->runtime += min(elapsed_ms, RUNTIME_STEP_MAX_MS);
     loop->has_more_work = false;
 
     /* We read before we run the timers, so that no peer times out while its
@@ -10872,7 +11749,8 @@ static bool shutdown_step(struct loop *loop) {
         loop->next_heartbeat_at = 0; /* Refresh our report at once. */
         shutdown_close_listeners(loop);
     }
-    if (node->view == NULL || node->now > loop->stopping_since + SHUTDOWN_MS)
+    if (node->my_slot == NO_SLOT ||
+        node->now > loop->stopping_since + SHUTDOWN_MS)
         return true;
 
     /* Stay for a few more iterations, for requests that are on their way to
@@ -10902,6 +11780,7 @@ static void NORETURN shutdown_finish(const struct loop *loop) {
         }
     }
     fsync(node->disk.directory_fd);
+    sidecar_hand_over(&node->sidecar);
     exit(EXIT_SUCCESS);
 }
 

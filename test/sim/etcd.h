@@ -2,7 +2,7 @@
  * etcd.h - A simulated etcd.
  *
  * The server keeps one key in etcd, the view, and sends one kind of request: a
- * transaction that optionally replaces the value if its revision matches, and
+ * transaction that optionally replaces the value if it is the expected one, and
  * then returns the current value.
  */
 
@@ -25,10 +25,15 @@ static const char *text_after(const char *text, const char *prefix) {
 /* Execute a transaction and leave the HTTP response in sim_etcd.response.
  * Return true if the view changed. */
 static bool sim_etcd_execute(const char *request) {
-    const char *expected = text_after(request, "\"mod_revision\":\"");
-    const char *value = text_after(request, "\"value\":\"");
-    bool is_update =
-        value != NULL && strtoull(expected, NULL, 10) == sim_etcd.revision;
+    const char *expected = text_after(request, "\"VALUE\",\"value\":\"");
+    const char *value =
+        text_after(text_after(request, "request_put"), "\"value\":\"");
+    size_t len = strlen(sim_etcd.value);
+    bool is_update = expected == NULL
+                         ? len == 0
+                         : len > 0 &&
+                               strncmp(expected, sim_etcd.value, len) == 0 &&
+                               expected[len] == '"';
 
     if (is_update) {
         snprintf(sim_etcd.value, sizeof sim_etcd.value, "%.*s",
@@ -38,11 +43,8 @@ static bool sim_etcd_execute(const char *request) {
     if (sim_etcd.revision == ETCD_MAX_REVISIONS)
         run_fail("the view has changed %d times", ETCD_MAX_REVISIONS);
 
-    /* The server only searches for these two fields, so the rest is omitted. */
+    /* The server only searches for this field, so the rest is omitted. */
     snprintf(sim_etcd.response, sizeof sim_etcd.response,
-             "HTTP/1.0 200 OK\r\n\r\n"
-             "{[{\"%s\":\"%" PRIu64 "\",\"value\":\"%s\"}]}",
-             sim_etcd.revision > 0 ? "mod_revision" : "none", sim_etcd.revision,
-             sim_etcd.value);
+             "HTTP/1.0 200 OK\r\n\r\n{[{\"value\":\"%s\"}]}", sim_etcd.value);
     return is_update;
 }

@@ -13,50 +13,51 @@
 #define BOOT_GRACE_MS     5000
 #define BACKLOG_WINDOW    1000
 
-#define abort()                        sys_exit(-1)
-#define accept(fd, address, size)      sys_accept(fd)
-#define access(path, mode)             sys_access(path)
-#define bind(fd, address, size)        sys_bind(fd, address)
-#define calloc(...)                    sys_calloc(__VA_ARGS__)
-#define chdir(...)                     sys_ignore(0, __VA_ARGS__)
-#define clock_gettime(...)             sys_clock_gettime(__VA_ARGS__)
-#define close(...)                     sys_close(__VA_ARGS__)
-#define connect(fd, address, size)     sys_connect(fd, address)
-#define exit(...)                      sys_exit(__VA_ARGS__)
-#define fcntl(...)                     sys_fcntl(__VA_ARGS__)
-#define free(...)                      sys_free(__VA_ARGS__)
-#define freeaddrinfo(...)              sys_ignore(0, __VA_ARGS__)
-#define fsync(...)                     sys_fsync(__VA_ARGS__)
-#define ftruncate(...)                 sys_ftruncate(__VA_ARGS__)
-#define getaddrinfo(...)               sys_getaddrinfo(__VA_ARGS__)
-#define getsockname(fd, address, size) sys_getsockname(fd, address)
-#define link(...)                      sys_link(__VA_ARGS__)
-#define listen(fd, backlog)            sys_listen(fd)
-#define lseek(fd, offset, whence)      ((off_t)inode_from_fd(fd)->size)
-#define mkdir(...)                     sys_ignore(0, __VA_ARGS__)
-#define open(...)                      sys_open(__VA_ARGS__)
-#define pipe(...)                      sys_pipe(__VA_ARGS__)
-#define poll(...)                      sys_poll(__VA_ARGS__)
-#define posix_fallocate(...)           sys_posix_fallocate(__VA_ARGS__)
-#define pread(...)                     sys_pread(__VA_ARGS__)
-#define printf(...)                    sys_printf(__VA_ARGS__)
-#define pthread_create(...)            sys_ignore(0, __VA_ARGS__)
-#define puts(line)                     sys_printf("%s", line)
-#define pwrite(...)                    sys_pwrite(__VA_ARGS__)
-#define read(...)                      sys_recv(__VA_ARGS__)
-#define realloc(...)                   sys_realloc(__VA_ARGS__)
-#define recv(fd, buffer, size, flags)  sys_recv(fd, buffer, size)
-#define rename(...)                    sys_rename(__VA_ARGS__)
-#define send(fd, bytes, size, flags)   sys_send(fd, bytes, size)
-#define setsockopt(...)                sys_ignore(0, __VA_ARGS__)
-#define shutdown(...)                  sys_ignore(0, __VA_ARGS__)
-#define sigaction(...)                 sys_ignore(0, __VA_ARGS__)
-#define signal(number, handler)        SIG_DFL
-#define socket(...)                    sys_socket()
-#define statvfs(path, result)          sys_statvfs(result)
-#define time(unused)                   ((time_t)(sim.now / SECOND))
-#define unlink(...)                    sys_unlink(__VA_ARGS__)
-#define write(...)                     sys_write(__VA_ARGS__)
+#define abort()                    sys_exit(-1)
+#define accept(fd, address, size)  sys_accept(fd)
+#define access(path, mode)         sys_access(path)
+#define bind(fd, address, size)    sys_bind(fd, address)
+#define calloc(...)                sys_calloc(__VA_ARGS__)
+#define chdir(...)                 sys_ignore(0, __VA_ARGS__)
+#define clock_gettime(...)         sys_clock_gettime(__VA_ARGS__)
+#define close(...)                 sys_close(__VA_ARGS__)
+#define connect(fd, address, size) sys_connect(fd, address)
+#define exit(...)                  sys_exit(__VA_ARGS__)
+#define fcntl(...)                 sys_fcntl(__VA_ARGS__)
+#define free(...)                  sys_free(__VA_ARGS__)
+#define freeaddrinfo(...)          sys_ignore(0, __VA_ARGS__)
+#define fsync(...)                 sys_fsync(__VA_ARGS__)
+#define ftruncate(...)             sys_ftruncate(__VA_ARGS__)
+#define getaddrinfo(...)           sys_getaddrinfo(__VA_ARGS__)
+#define getsockname(fd, address, size) \
+    ((void)(size), sys_getsockname(fd, address))
+#define link(...)                     sys_link(__VA_ARGS__)
+#define listen(fd, backlog)           sys_listen(fd)
+#define lseek(fd, offset, whence)     ((off_t)inode_from_fd(fd)->size)
+#define mkdir(...)                    sys_ignore(0, __VA_ARGS__)
+#define open(...)                     sys_open(__VA_ARGS__)
+#define pipe(...)                     sys_pipe(__VA_ARGS__)
+#define poll(...)                     sys_poll(__VA_ARGS__)
+#define posix_fallocate(...)          sys_posix_fallocate(__VA_ARGS__)
+#define pread(...)                    sys_pread(__VA_ARGS__)
+#define printf(...)                   sys_printf(__VA_ARGS__)
+#define pthread_create(...)           sys_ignore(0, __VA_ARGS__)
+#define puts(line)                    sys_printf("%s", line)
+#define pwrite(...)                   sys_pwrite(__VA_ARGS__)
+#define read(...)                     sys_recv(__VA_ARGS__)
+#define realloc(...)                  sys_realloc(__VA_ARGS__)
+#define recv(fd, buffer, size, flags) sys_recv(fd, buffer, size)
+#define rename(...)                   sys_rename(__VA_ARGS__)
+#define send(fd, bytes, size, flags)  sys_send(fd, bytes, size)
+#define setsockopt(...)               sys_ignore(0, __VA_ARGS__)
+#define shutdown(...)                 sys_ignore(0, __VA_ARGS__)
+#define sigaction(...)                sys_ignore(0, __VA_ARGS__)
+#define signal(number, handler)       SIG_DFL
+#define socket(...)                   sys_socket()
+#define statvfs(path, result)         sys_statvfs(result)
+#define time(unused)                  ((time_t)(sim.now / SECOND))
+#define unlink(...)                   sys_unlink(__VA_ARGS__)
+#define write(...)                    sys_write(__VA_ARGS__)
 
 /* The mutants are built with a modified copy of the server. */
 #ifndef SERVER_SOURCE
@@ -121,7 +122,16 @@ static unsigned server_partition_count(const struct host *host) {
 }
 
 static bool server_has_latest_view(const struct host *host) {
-    return host->process.node->etcd.view_revision == sim_etcd.revision;
+    const struct node *n = host->process.node;
+
+    for (unsigned i = 0; i < HOST_COUNT; i++) {
+        const struct node *other = hosts[i].process.node;
+
+        if (other != NULL && other->view != NULL &&
+            (n->view == NULL || other->view->number > n->view->number))
+            return false;
+    }
+    return true;
 }
 
 /* Return true if, in the observer's view, a host is in some replica set. */
@@ -132,7 +142,7 @@ static bool server_sees_replica_on(const struct host *observer,
 }
 
 static bool server_is_proposing_view(const struct host *host) {
-    return host->process.node->etcd.is_swap;
+    return host->process.node->etcd.call == CALL_SWAP;
 }
 
 struct log_file {
