@@ -118,7 +118,7 @@
 #define HOST_MAX         255
 #define PORT_MAX         65535
 #define NODES_MAX        RING_MEMBERS_MAX
-#define ETCD_SERVERS_MAX 16
+#define ETCD_SERVERS_MAX NODES_MAX
 
 /* Internal limits. */
 #define REPLICA_SET_MAX   16 /* Replicas plus learners of one partition. */
@@ -382,22 +382,10 @@ struct member {
     char host[HOST_MAX + 1]; /* IPv6 addresses are bracketed, as in URLs. */
     unsigned port, peer_port;
     enum member_status status;
-    unsigned etcd_port; /* Where it would run etcd, or 0 if it cannot. */
-};
 
-/* A node that runs etcd. It is listed with an address of its own, because it
- * may leave the cluster or move before its etcd is replaced. */
-struct etcd_member {
-    uint64_t directory_id;
-    char host[HOST_MAX + 1];
-    unsigned port; /* For etcd's clients. Its peers use the next port. */
-};
-
-/* The members of one generation of etcd; see the chapter "etcd". */
-struct etcd_group {
-    uint64_t generation; /* The number of the view that introduced them. */
-    unsigned count;      /* 0 in generation 0. */
-    struct etcd_member members[ETCD_SERVERS_MAX];
+    /* See the chapter "etcd". It needs this port and the next one. */
+    unsigned etcd_port; /* 0 if the node cannot run etcd. */
+    bool runs_etcd;     /* It is an etcd member in the view's generation. */
 };
 
 /* The replicas of one partition. A new epoch begins whenever their membership
@@ -417,9 +405,10 @@ struct cluster {
 };
 
 struct view {
-    uint64_t number; /* Incremented by every change. */
+    uint64_t number;     /* Incremented by every change. */
+    uint64_t generation; /* Of the etcd that stores the view's successor. */
     struct cluster cluster;
-    struct etcd_group etcd;
+
     struct member members[NODES_MAX];                     /* By slot. */
     struct replica_set replica_sets[RING_PARTITIONS_MAX]; /* By partition. */
     struct buf text; /* What it was parsed from. A proposal has no text. */
@@ -1436,9 +1425,9 @@ static const struct {
     [ERR_ETCD_WORKS] = {409,
                         "etcd is working, or was working less than 5 seconds "
                         "ago; this request is only for an etcd that is lost"},
-    [ERR_CANNOT_RUN_ETCD] = {409,
-                             "etcd is not installed on this node; install it "
-                             "and restart the node, or use another node"},
+    [ERR_CANNOT_RUN_ETCD] =
+        {409, "this node cannot run etcd; send the request to a member of the "
+              "cluster on which etcd is installed"},
 };
 
 /* Write the message for an error. `detail` is the node name or the limit that
@@ -3561,9 +3550,9 @@ static enum parse_result message_receive(struct conn *link,
  * "view":
  *
  *   estoraje 3 CLUSTER_ID HASH_KEY_1 HASH_KEY_2 REPLICAS PARTITIONS NUMBER
- *   etcd GENERATION DIRECTORY HOST PORT
- *   ...                      one such line for each etcd member
- *   node SLOT DIRECTORY INCARNATION NAME HOST PORT PEER_PORT ZONE STATUS ETCD
+ *   generation GENERATION
+ *   node SLOT DIRECTORY_ID INCARNATION NAME HOST PORT PEER_PORT ZONE STATUS
+ *        ETCD_PORT RUNS_ETCD
  *   ...                      one such line for each member
  *   EPOCH SLOT SLOT SLOT
  *   ...                      one such line for each partition, leader first
@@ -3615,6 +3604,15 @@ static unsigned view_find_directory(const struct view *view,
     return NO_SLOT;
 }
 
+/* Return our directory's entry in the current view, which may still name our
+ * previous incarnation. If there is none, return an empty entry. */
+static const struct member *own_directory_entry(void) {
+    static const struct member none;
+    unsigned slot = view_find_directory(node->view, node->self.directory_id);
+
+    return slot != NO_SLOT ? &node->view->members[slot] : &none;
+}
+
 /* Return the index of `slot` in an array, or `count` if it is not there. */
 static unsigned slots_find(const uint8_t *slots, unsigned count,
                            unsigned slot) {
@@ -3638,14 +3636,6 @@ static bool replica_set_contains(const struct replica_set *set, unsigned slot) {
 static bool replica_set_equals(const struct replica_set *set,
                                const uint8_t *slots, unsigned count) {
     return set->count == count && memcmp(set->slots, slots, count) == 0;
-}
-
-static bool view_has_etcd_on(const struct view *view,
-                             const struct member *member) {
-    for (unsigned i = 0; i < view->etcd.count; i++)
-        if (view->etcd.members[i].directory_id == member->directory_id)
-            return true;
-    return false;
 }
 
 static bool view_has_replicas_on(const struct view *view, unsigned slot) {
@@ -3740,24 +3730,19 @@ static bool cluster_equals(const struct cluster *a, const struct cluster *b) {
 
 static void view_format(struct buf *out, const struct view *view) {
     cluster_format(out, VIEW_FORMAT, &view->cluster);
-    buf_printf(out, "%" PRIu64 "\n", view->number);
-    for (unsigned i = 0; i < view->etcd.count; i++) {
-        const struct etcd_member *member = &view->etcd.members[i];
-
-        buf_printf(out, "etcd %" PRIu64 " %" PRIx64 " %s %u\n",
-                   view->etcd.generation, member->directory_id, member->host,
-                   member->port);
-    }
+    buf_printf(out, "%" PRIu64 "\ngeneration %" PRIu64 "\n", view->number,
+               view->generation);
     for (unsigned slot = 0; slot < NODES_MAX; slot++) {
         const struct member *member = &view->members[slot];
 
         if (!member_exists(member))
             continue;
-        buf_printf(
-            out, "node %u %" PRIx64 " %" PRIx64 " %s %s %u %u %s %s %u\n", slot,
-            member->directory_id, member->incarnation, member->name,
-            member->host, member->port, member->peer_port, member->zone,
-            member_status_names[member->status], member->etcd_port);
+        buf_printf(out,
+                   "node %u %" PRIx64 " %" PRIx64 " %s %s %u %u %s %s %u %d\n",
+                   slot, member->directory_id, member->incarnation,
+                   member->name, member->host, member->port, member->peer_port,
+                   member->zone, member_status_names[member->status],
+                   member->etcd_port, member->runs_etcd);
     }
     for (unsigned i = 0; i < view->cluster.partition_count; i++) {
         const struct replica_set *set = &view->replica_sets[i];
@@ -3769,35 +3754,26 @@ static void view_format(struct buf *out, const struct view *view) {
     }
 }
 
-/* Parse an "etcd" line. Return false if it is malformed. */
-static bool etcd_member_parse(const char *line, struct etcd_group *group) {
-    if (group->count == ETCD_SERVERS_MAX)
-        return false;
-    struct etcd_member *member = &group->members[group->count++];
-    return sscanf(line, "etcd %" SCNu64 " %" SCNx64 " %255s %u",
-                  &group->generation, &member->directory_id, member->host,
-                  &member->port) == 4;
-}
-
 /* Parse a "node" line into its slot. Return false if it is malformed. */
 static bool member_parse(const char *line, struct view *view) {
     struct member member;
     char status[16];
-    unsigned slot;
+    unsigned slot, runs_etcd = 0;
 
     memset(&member, 0, sizeof member); /* Members are compared with memcmp(). */
     int fields = sscanf(
         line,
-        "node %u %" SCNx64 " %" SCNx64 " %64s %255s %u %u %255s %15s%*[ ]%u",
+        "node %u %" SCNx64 " %" SCNx64 " %64s %255s %u %u %255s %15s%*[ ]%u %u",
         &slot, &member.directory_id, &member.incarnation, member.name,
         member.host, &member.port, &member.peer_port, member.zone, status,
-        &member.etcd_port);
+        &member.etcd_port, &runs_etcd);
     if (fields < 9 || slot >= NODES_MAX)
         return false;
 
     for (unsigned i = 0; i < ARRAY_LENGTH(member_status_names); i++) {
         if (strcmp(status, member_status_names[i]) == 0) {
             member.status = i;
+            member.runs_etcd = runs_etcd != 0;
             view->members[slot] = member;
             return true;
         }
@@ -3839,8 +3815,9 @@ static bool view_parse_string(const char *text, struct view *view) {
     for (const char *line = next_line(text); line; line = next_line(line)) {
         bool is_valid = false;
 
-        if (line[0] == 'e')
-            is_valid = etcd_member_parse(line, &view->etcd);
+        if (line[0] == 'g')
+            is_valid =
+                sscanf(line, "generation %" SCNu64, &view->generation) == 1;
         else if (line[0] == 'n')
             is_valid = member_parse(line, view);
         else if (set_count < view->cluster.partition_count)
@@ -3962,13 +3939,12 @@ static void etcd_create_directory(uint64_t generation) {
 /* Save the view that we have just adopted. `old` may be NULL. */
 static void view_save(const struct view *old) {
     const struct view *view = node->view;
-    bool is_new_generation =
-        old != NULL && old->etcd.generation != view->etcd.generation;
+    bool is_new_generation = old != NULL && old->generation != view->generation;
 
     /* The directory is created before the view is saved. So if it is missing
      * later, it has been lost; see rule 4 in the chapter "etcd". */
-    if (is_new_generation && view_has_etcd_on(view, &node->self))
-        etcd_create_directory(view->etcd.generation);
+    if (is_new_generation && own_directory_entry()->runs_etcd)
+        etcd_create_directory(view->generation);
     if (is_new_generation || old == NULL || node->identity != IDENTITY_JOINED)
         view_write_file("view.synced", SYNCED);
     view_write_file("view", UNSYNCED);
@@ -4083,6 +4059,15 @@ static bool peer_is_unreachable(unsigned slot) {
         return false;
     return peer->has_exited ||
            node->runtime > peer->last_heard_runtime + PEER_TIMEOUT_MS;
+}
+
+static unsigned replica_set_reachable_count(const struct replica_set *set) {
+    unsigned count = 0;
+
+    for (unsigned rank = 0; rank < set->count; rank++)
+        if (!peer_is_unreachable(set->slots[rank]))
+            count++;
+    return count;
 }
 
 /* Return a peer's penalty, which decays by one second per second. */
@@ -6472,6 +6457,22 @@ static bool member_can_be_replaced(unsigned slot) {
            node->runtime > node->peers[slot].last_heard_runtime + NAME_HOLD_MS;
 }
 
+/* Put this process and its addresses into a slot. The members of a generation
+ * of etcd cannot move, so if we are one and our host has changed, we begin a
+ * new generation. */
+static void plan_own_entry(struct view *next, unsigned slot) {
+    const struct member previous = next->members[slot];
+    struct member *entry = &next->members[slot];
+
+    *entry = node->self;
+    entry->status = previous.status;
+    entry->runs_etcd = previous.runs_etcd;
+    if (entry->runs_etcd && strcmp(entry->host, previous.host) != 0)
+        next->generation = next->number;
+    else if (entry->runs_etcd)
+        entry->etcd_port = previous.etcd_port;
+}
+
 /* Add this process to the view. If our previous incarnation is a member, we
  * take over its slot. If a member has our name but another directory, we
  * decommission it. In both cases, that member must be unreachable. Exit if it
@@ -6500,16 +6501,14 @@ static bool plan_join(struct view *next) {
             return false;
         member->status = MEMBER_LEAVING;
     }
-    if (my_slot != NO_SLOT)
-        node->self.status = next->members[my_slot].status;
-    else
+    if (my_slot == NO_SLOT)
         my_slot = view_find_directory(next, 0); /* A free slot. */
     if (my_slot == NO_SLOT)
         exit_with(EXIT_FAILURE,
                   "the cluster already has the maximum of %d nodes; "
                   "decommission one first",
                   NODES_MAX);
-    next->members[my_slot] = node->self;
+    plan_own_entry(next, my_slot);
 
     /* Rule 8: every partition of which we are a replica gets a new epoch. */
     for (unsigned i = 0; i < next->cluster.partition_count; i++)
@@ -6536,14 +6535,11 @@ static bool member_can_be_removed(unsigned slot, const struct view *next) {
     if (view_has_replicas_on(view, slot) || view_has_replicas_on(next, slot))
         return false;
 
-    if (peer_is_unreachable(slot))
-        return true;
-
-    /* A live member must first hand over etcd, and learn that it is no longer a
-     * replica. */
-    if (view_has_etcd_on(view, &view->members[slot]))
+    if (view->members[slot].runs_etcd)
         return false;
-    return slot == node->my_slot ||
+
+    /* If it is alive, it must first learn that it is no longer a replica. */
+    return slot == node->my_slot || peer_is_unreachable(slot) ||
            node->peers[slot].view_number >= view->number;
 }
 
@@ -6553,7 +6549,7 @@ static void plan_members(struct view *next) {
 
     if (self->status == MEMBER_JOINING && node_is_caught_up())
         self->status = MEMBER_READY;
-    self->etcd_port = node->self.etcd_port;
+
     for (unsigned slot = 0; slot < NODES_MAX; slot++) {
         struct member *member = &next->members[slot];
 
@@ -6645,15 +6641,15 @@ static void exit_if_incompatible(const struct cluster *cluster) {
 /* Exit if the current view, which lacks this process, shows that we have been
  * decommissioned or displaced. Otherwise we simply have not joined yet. */
 static void exit_if_removed(bool was_member) {
-    unsigned slot = view_find_directory(node->view, node->self.directory_id);
+    const struct member *entry = own_directory_entry();
 
-    if (slot != NO_SLOT && was_member)
+    if (member_exists(entry) && was_member)
         exit_with(
             EXIT_FAILURE,
             "the node at %s:%u was started with a copy of this directory and "
             "has replaced this node; use an empty -dataPath to join again",
-            node->view->members[slot].host, node->view->members[slot].port);
-    if (slot == NO_SLOT && node->identity == IDENTITY_JOINED)
+            entry->host, entry->port);
+    if (!member_exists(entry) && node->identity == IDENTITY_JOINED)
         exit_with(EXIT_NO_RESTART,
                   "node %s was removed from the cluster; use an empty "
                   "-dataPath to join again",
@@ -7186,11 +7182,13 @@ static void etcd_swap(struct etcd *etcd, struct etcd_server *server,
  * Machine", 2010). The one operation covers growing, shrinking, replacing a
  * machine, changing an address and recovering from a disaster.
  *
- * Each etcd is called a generation. The view lists the members of the current
- * generation, whose number is that of the view that introduced it. That view is
- * a seal: the last value that the previous generation will ever hold.
- * Generation 0 has no list, because the flags say where it is. It is either an
- * external etcd, or the one with which the founders create the cluster.
+ * Each etcd is called a generation, and its members and their addresses never
+ * change. The view says which nodes are the members of the current generation.
+ * A generation has the number of the view that introduced it. We call that view
+ * a seal, because it is the last value that the previous generation will ever
+ * hold. The members of generation 0 are given on the command line instead. It
+ * is either an external etcd, or the one with which the founders create the
+ * cluster.
  *
  * EXAMPLE: ONE NODE GROWS TO THREE
  *
@@ -7263,7 +7261,13 @@ static void etcd_swap(struct etcd *etcd, struct etcd_server *server,
 #define FORCE_STEP 65536
 
 static bool view_is_seal(const struct view *view) {
-    return view->number == view->etcd.generation;
+    return view->number == view->generation;
+}
+
+/* Return true if etcd is not ours to replace. Only the founders can tell that
+ * generation 0 is not an external etcd. */
+static bool etcd_is_external(void) {
+    return node->etcd.generation == 0 && node->sidecar.server == NULL;
 }
 
 /* ---- The sidecar.
@@ -7440,49 +7444,39 @@ static void sidecar_step(struct sidecar *sidecar) {
     sidecar_start(sidecar);
 }
 
-static bool port_is_in_use(const char *host, unsigned port) {
-    int fd = socket_bind(host, port);
+/* Return true if a port is in use, or if another member on our host would use
+ * it as soon as that member runs etcd. */
+static bool port_is_taken(unsigned port) {
+    for (unsigned slot = 0; slot < NODES_MAX; slot++) {
+        const struct member *member = &node->view->members[slot];
+        bool is_neighbor = strcmp(member->host, node->self.host) == 0 &&
+                           member != own_directory_entry() &&
+                           !member_has_our_address(member);
 
+        if (is_neighbor && member->etcd_port == port)
+            return true;
+    }
+    int fd = socket_bind(node->sidecar.bind_host, port);
     if (fd < 0)
         return errno == EADDRINUSE;
     close(fd);
     return false;
 }
 
-/* Return true if a pair of ports is in use, or if another member on our host
- * would use it as soon as it runs etcd. */
-static bool sidecar_ports_are_taken(const struct sidecar *sidecar,
-                                    unsigned port) {
-    for (unsigned slot = 0; slot < NODES_MAX; slot++) {
-        const struct member *member = &node->view->members[slot];
-        bool is_neighbor = strcmp(member->host, node->self.host) == 0 &&
-                           member->directory_id != node->self.directory_id &&
-                           !member_has_our_address(member);
-
-        if (is_neighbor && member->etcd_port == port)
-            return true;
-    }
-    return port_is_in_use(sidecar->bind_host, port) ||
-           port_is_in_use(sidecar->bind_host, port + 1);
-}
-
-/* Return the port to offer for etcd, or 0 if we cannot run it. We keep the port
- * that we have been using, unless it is taken. */
-static unsigned sidecar_choose_port(const struct sidecar *sidecar) {
-    unsigned slot = view_find_directory(node->view, node->self.directory_id);
+/* Choose the port that we offer for etcd. We keep our previous port, or the one
+ * in -initialCluster, unless it is taken by something other than our
+ * sidecar. */
+static void sidecar_choose_port(const struct sidecar *sidecar) {
     unsigned port = node->self.etcd_port;
 
-    if (!sidecar->can_run)
-        return 0;
-    if (port == 0 && slot != NO_SLOT)
-        port = node->view->members[slot].etcd_port;
+    if (port == 0)
+        port = own_directory_entry()->etcd_port;
     if (port == 0)
         port = ETCD_FIRST_PORT;
-
-    /* A running sidecar occupies the port itself. */
-    while (sidecar->pid == 0 && sidecar_ports_are_taken(sidecar, port))
+    while (sidecar->pid == 0 &&
+           (port_is_taken(port) || port_is_taken(port + 1)))
         port += 2;
-    return port;
+    node->self.etcd_port = sidecar->can_run ? port : 0;
 }
 
 /* ---- Choosing the members of etcd. */
@@ -7494,117 +7488,95 @@ static bool member_is_etcd_candidate(unsigned slot) {
 
     if (member->etcd_port == 0 || member_is_leaving(member))
         return false;
-    return view_has_etcd_on(node->view, member) || !peer_is_unreachable(slot);
+    return member->runs_etcd || !peer_is_unreachable(slot);
 }
 
-/* Rate a candidate; lower is better. Each criterion outweighs the later
- * ones. */
-static unsigned etcd_candidate_cost(unsigned slot, const bool is_chosen[]) {
+/* Rate a candidate, given those that are already chosen. Lower is better, and
+ * each criterion outweighs the ones after it. */
+static unsigned etcd_candidate_cost(unsigned slot,
+                                    const struct replica_set *chosen) {
     enum { SAME_ZONE = 4, NEWCOMER = 2, UNREACHABLE = 1 };
     const struct member *members = node->view->members;
     unsigned cost = 0;
 
-    for (unsigned other = 0; other < NODES_MAX; other++)
-        if (is_chosen[other] &&
-            strcmp(members[other].zone, members[slot].zone) == 0)
+    for (unsigned i = 0; i < chosen->count; i++)
+        if (strcmp(members[chosen->slots[i]].zone, members[slot].zone) == 0)
             cost += SAME_ZONE;
-    if (!view_has_etcd_on(node->view, &members[slot]))
+    if (!members[slot].runs_etcd)
         cost += NEWCOMER;
     if (peer_is_unreachable(slot))
         cost += UNREACHABLE;
     return cost;
 }
 
-/* Return the best candidate that is not chosen yet, or NO_SLOT. */
-static unsigned etcd_best_candidate(const bool is_chosen[]) {
+/* Add the best remaining candidate to a set, if there is one. */
+static void etcd_choose_one(struct replica_set *chosen) {
     unsigned best_slot = NO_SLOT, best_cost = UINT32_MAX;
 
     for (unsigned slot = 0; slot < NODES_MAX; slot++) {
-        if (is_chosen[slot] || !member_is_etcd_candidate(slot))
+        if (!member_is_etcd_candidate(slot) ||
+            replica_set_contains(chosen, slot))
             continue;
-        unsigned cost = etcd_candidate_cost(slot, is_chosen);
+        unsigned cost = etcd_candidate_cost(slot, chosen);
         if (cost < best_cost) {
             best_slot = slot;
             best_cost = cost;
         }
     }
-    return best_slot;
+    if (best_slot != NO_SLOT)
+        chosen->slots[chosen->count++] = (uint8_t)best_slot;
 }
 
-static void etcd_group_add(struct etcd_group *group,
-                           const struct member *node_member) {
-    struct etcd_member *member = &group->members[group->count++];
+/* Return the nodes that should run etcd. */
+static struct replica_set etcd_choose_members(void) {
+    struct replica_set chosen = {0};
 
-    member->directory_id = node_member->directory_id;
-    member->port = node_member->etcd_port;
-    strcpy(member->host, node_member->host);
-}
-
-/* Work out which nodes should run etcd. Return false if they could not start it
- * now, because less than a majority of them is reachable. */
-static bool etcd_choose_members(struct etcd_group *group) {
-    uint64_t max_count =
-        max(ETCD_MEMBERS_MIN, node->cluster.replication_factor);
-    bool is_chosen[NODES_MAX] = {false};
-    unsigned candidate_count = 0, reachable_count = 0;
-
-    for (unsigned slot = 0; slot < NODES_MAX; slot++)
-        if (member_is_etcd_candidate(slot))
-            candidate_count++;
+    for (unsigned i = 0;
+         i < max(ETCD_MEMBERS_MIN, node->cluster.replication_factor); i++)
+        etcd_choose_one(&chosen);
 
     /* An even number tolerates no more failures than the odd one below it. */
-    uint64_t count = min(candidate_count, max_count);
-    if (count > 0 && count % 2 == 0)
-        count--;
-    for (; count > 0; count--)
-        is_chosen[etcd_best_candidate(is_chosen)] = true;
-
-    memset(group, 0, sizeof *group); /* Groups are compared with memcmp(). */
-    for (unsigned slot = 0; slot < NODES_MAX; slot++) {
-        if (!is_chosen[slot])
-            continue;
-        etcd_group_add(group, &node->view->members[slot]);
-        if (!peer_is_unreachable(slot))
-            reachable_count++;
-    }
-    return 2 * reachable_count > group->count;
+    if (chosen.count > 0 && chosen.count % 2 == 0)
+        chosen.count--;
+    return chosen;
 }
 
 /* ---- Sealing a generation and starting the next one. */
 
-/* Return true if etcd should be replaced, and store its new members. */
-static bool etcd_needs_replacement(struct etcd_group *wanted) {
-    const struct etcd_group *current = &node->view->etcd;
+/* Return true if etcd should be replaced, and if a majority of its new members
+ * is reachable, so that they can start it. */
+static bool etcd_needs_replacement(void) {
+    struct replica_set chosen = etcd_choose_members();
 
-    /* Only the founders know that generation 0 is not an external etcd. */
-    if (current->generation == 0 && node->sidecar.server == NULL)
+    if (etcd_is_external() ||
+        2 * replica_set_reachable_count(&chosen) <= chosen.count)
         return false;
-    if (!etcd_choose_members(wanted))
-        return false;
-    return sidecar_has_failed(&node->sidecar) ||
-           memcmp(wanted->members, current->members, sizeof current->members) !=
-               0;
+    for (unsigned slot = 0; slot < NODES_MAX; slot++)
+        if (node->view->members[slot].runs_etcd !=
+            replica_set_contains(&chosen, slot))
+            return true;
+    return sidecar_has_failed(&node->sidecar);
 }
 
 /* Return true if etcd is being replaced, or is about to be. */
 static bool etcd_is_moving(void) {
-    struct etcd_group wanted;
-
-    return view_is_seal(node->view) || etcd_needs_replacement(&wanted);
+    return view_is_seal(node->view) || etcd_needs_replacement();
 }
 
-/* Turn the next view into a seal if etcd should be replaced. Return true if so.
- * Any member may propose a seal. */
+/* Plan a seal if etcd should be replaced now, and return true if so. Any member
+ * of the cluster may propose a seal. */
 static bool plan_seal(struct view *next) {
-    struct etcd_group wanted;
+    bool is_stable =
+        node->now >= node->planner.members_changed_at + SEAL_DELAY_MS;
 
-    if (node->my_slot == NO_SLOT ||
-        node->now < node->planner.members_changed_at + SEAL_DELAY_MS)
+    if (node->my_slot == NO_SLOT || !is_stable || !etcd_needs_replacement())
         return false;
-    if (!etcd_needs_replacement(&wanted))
-        return false;
-    next->etcd = wanted;
-    next->etcd.generation = next->number;
+
+    struct replica_set chosen = etcd_choose_members();
+    for (unsigned slot = 0; slot < NODES_MAX; slot++)
+        next->members[slot].runs_etcd = replica_set_contains(&chosen, slot);
+    next->generation = next->number;
+    next->members[node->my_slot].etcd_port = node->self.etcd_port;
     return true;
 }
 
@@ -7624,33 +7596,37 @@ static void sidecar_leave_generation(struct sidecar *sidecar) {
 
 /* Switch to the generation that the current view names, if it is a new one. */
 static void etcd_follow_view(struct etcd *etcd) {
-    if (node->view == NULL || node->flags.etcd != NULL)
-        return;
-    const struct etcd_group *group = &node->view->etcd;
-    if (group->generation <= etcd->generation)
-        return;
+    const struct view *view = node->view;
+    struct sidecar *sidecar = &node->sidecar;
 
+    if (view == NULL || view->generation <= etcd->generation ||
+        node->flags.etcd != NULL)
+        return;
     etcd_end_call(etcd);
-    etcd->generation = group->generation;
+    etcd->generation = view->generation;
     etcd->server_count = 0;
     etcd->next_poll_at = 0;
-    server_log("info",
-               "switching to a new etcd: generation=%" PRIu64 " members=%u",
-               group->generation, group->count);
-    sidecar_leave_generation(&node->sidecar);
-    for (unsigned i = 0; i < group->count; i++) {
-        const struct etcd_member *member = &group->members[i];
-        struct etcd_server *server = etcd_add_server(etcd);
-        bool is_ours = member->directory_id == node->self.directory_id;
+    sidecar_leave_generation(sidecar);
+    for (unsigned slot = 0; slot < NODES_MAX; slot++) {
+        const struct member *member = &view->members[slot];
 
-        /* If our address has changed, the other members could not reach our
-         * sidecar, so we do not run it. A sole member has no such problem. */
-        strcpy(server->endpoint.host,
-               is_ours && group->count == 1 ? node->self.host : member->host);
-        server->endpoint.port = member->port;
-        if (is_ours && strcmp(server->endpoint.host, node->self.host) == 0)
-            node->sidecar.server = server;
+        if (!member->runs_etcd)
+            continue;
+        struct etcd_server *server = etcd_add_server(etcd);
+        strcpy(server->endpoint.host, member->host);
+        server->endpoint.port = member->etcd_port;
+        if (member == own_directory_entry())
+            sidecar->server = server;
     }
+    server_log("info", "using etcd generation %" PRIu64 ": members=%u",
+               etcd->generation, etcd->server_count);
+
+    /* If we have moved to another host, the other members could not reach our
+     * sidecar, so we do not run it. A sole member has no such problem. */
+    if (sidecar->server != NULL && etcd->server_count == 1)
+        strcpy(sidecar->server->endpoint.host, node->self.host);
+    else if (strcmp(own_directory_entry()->host, node->self.host) != 0)
+        sidecar->server = NULL;
 }
 
 /* ---- Recovering from the loss of etcd. */
@@ -7662,7 +7638,9 @@ static void etcd_follow_view(struct etcd *etcd) {
 static void plan_forced_view(struct view *next) {
     plan_begin(next);
     next->number += FORCE_STEP + random_id() % FORCE_STEP;
-    memset(&next->etcd, 0, sizeof next->etcd);
+    next->generation = 0;
+    for (unsigned slot = 0; slot < NODES_MAX; slot++)
+        next->members[slot].runs_etcd = false;
     for (unsigned i = 0; i < node->partition_count; i++)
         next->replica_sets[i].epoch = next->number;
 }
@@ -7672,20 +7650,22 @@ static void plan_forced_view(struct view *next) {
  * external etcd is not ours to replace, so we overwrite its view instead. */
 static enum error etcd_force_restart(struct etcd *etcd) {
     struct view *next = &node->planner.proposal;
+    unsigned slot = view_find_directory(node->view, node->self.directory_id);
 
     if (!etcd->is_down)
         return ERR_ETCD_WORKS;
-    if (etcd->generation == 0 && node->sidecar.server == NULL) {
-        server_log("warning", "overwriting the view in etcd, as requested");
+    server_log("warning",
+               "an operator has asked us to restart etcd from our view");
+    if (etcd_is_external()) {
         etcd->must_overwrite = true;
         return ERR_NONE;
     }
-    if (!node->sidecar.can_run)
+    if (node->self.etcd_port == 0 || slot == NO_SLOT)
         return ERR_CANNOT_RUN_ETCD;
-    server_log("warning", "starting a new etcd on this node, as requested");
     plan_forced_view(next);
-    next->etcd.generation = next->number;
-    etcd_group_add(&next->etcd, &node->self);
+    next->generation = next->number;
+    next->members[slot].runs_etcd = true;
+    next->members[slot].etcd_port = node->self.etcd_port;
     view_adopt_proposal(next);
     return ERR_NONE;
 }
@@ -7732,7 +7712,7 @@ static bool etcd_propose(struct etcd *etcd, struct view *next) {
         /* Rules 2 and 3. */
         if (!sidecar_is_running(&node->sidecar))
             return false;
-        assert(etcd->generation == view->etcd.generation);
+        assert(etcd->generation == view->generation);
         plan_begin(next);
         etcd_swap(etcd, own_server, empty_slice);
     } else {
@@ -7764,7 +7744,7 @@ static void view_step(struct etcd *etcd) {
         etcd_fail_call(etcd, etcd_unreachable);
     if (node->view != NULL &&
         (node->my_slot == NO_SLOT || sidecar_has_failed(&node->sidecar)))
-        node->self.etcd_port = sidecar_choose_port(&node->sidecar);
+        sidecar_choose_port(&node->sidecar);
 
     /* A poll may be stuck at a paused server, so a swap does not wait for
      * it. */
@@ -9098,7 +9078,7 @@ static void render_etcd_problems(struct buf *out) {
         buf_add_text(
             out, "degraded: etcd is moving to other nodes; if this persists, "
                  "check that the nodes can reach each other's etcd ports\n");
-    else if (node->view->etcd.count == 1 &&
+    else if (etcd->generation > 0 && etcd->server_count == 1 &&
              node->ring.replica_count >= ETCD_MEMBERS_MIN)
         buf_add_text(out, "degraded: etcd runs on only one node, so the "
                           "cluster would not survive its loss; install etcd on "
@@ -9179,8 +9159,8 @@ static void render_member_status(struct buf *out, unsigned slot) {
                member->peer_port, member->zone, member_public_status(slot),
                peer_is_unreachable(slot) ? "false" : "true",
                health_names[node_health(slot)],
-               view_has_etcd_on(node->view, member) ? "true" : "false",
-               replica_count, leader_count, report->keys, report->bytes);
+               member->runs_etcd ? "true" : "false", replica_count,
+               leader_count, report->keys, report->bytes);
 }
 
 static void render_member_address(struct buf *out, unsigned slot) {
@@ -9259,16 +9239,6 @@ static void render_replicas(struct buf *out, struct slice key) {
     buf_add_text(out, "]\n");
 }
 
-static unsigned
-partition_reachable_replicas(const struct partition *partition) {
-    unsigned count = 0;
-
-    for (unsigned rank = 0; rank < partition->replicas->count; rank++)
-        if (!peer_is_unreachable(partition->replicas->slots[rank]))
-            count++;
-    return count;
-}
-
 static void render_gauge(struct buf *out, const char *name, double value,
                          const char *help) {
     buf_printf(out, "# HELP estoraje_%s %s\n", name, help);
@@ -9286,7 +9256,7 @@ static void render_cluster_gauges(struct buf *out) {
             unreachable++;
     for (unsigned i = 0; is_member && i < node->partition_count; i++) {
         const struct partition *partition = &node->partitions[i];
-        unsigned reachable = partition_reachable_replicas(partition);
+        unsigned reachable = replica_set_reachable_count(partition->replicas);
         bool is_inactive =
             partition_is_replica(partition) && !partition_is_active(partition);
 
@@ -9426,7 +9396,7 @@ static bool node_is_isolated(void) {
     for (unsigned i = 0; i < node->partition_count; i++) {
         const struct partition *partition = &node->partitions[i];
 
-        if (2 * partition_reachable_replicas(partition) >
+        if (2 * replica_set_reachable_count(partition->replicas) >
             partition->replicas->count)
             return false;
     }
@@ -9516,7 +9486,7 @@ static bool member_is_indispensable(unsigned slot) {
         const struct partition *partition = &node->partitions[i];
 
         if (replica_set_contains(partition->replicas, slot) &&
-            partition_reachable_replicas(partition) < cluster_quorum())
+            replica_set_reachable_count(partition->replicas) < cluster_quorum())
             return true;
     }
     return false;
@@ -10432,7 +10402,7 @@ static void flags_parse_initial_cluster(const struct flags *flags) {
             server = etcd_add_url(&node->etcd, url);
         if (server == NULL)
             exit_bad_urls("initialCluster", flags->initial_cluster,
-                          "NAME=http://HOST:PORT,... with up to 16 entries");
+                          "NAME=http://HOST:PORT,...");
         exit_if_hidden_from(&server->endpoint);
         server->endpoint.port--; /* The client port precedes the peer port. */
         if (!slice_equals(name, flags->name))
@@ -10469,8 +10439,7 @@ static void flags_apply_cluster(const struct flags *flags) {
     if (flags->etcd != NULL) {
         given_count++;
         if (!etcd_set_urls(etcd, slice_of(flags->etcd)))
-            exit_bad_urls("etcd", flags->etcd,
-                          "http://HOST:PORT,... with up to 16 entries");
+            exit_bad_urls("etcd", flags->etcd, "http://HOST:PORT,...");
     }
     if (given_count > 1)
         exit_with(EXIT_NO_RESTART, "-initialCluster, -join and -etcd cannot be "
