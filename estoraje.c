@@ -417,7 +417,8 @@ struct view {
 /* Where the partitions ought to be, as computed by ring.c from the members. The
  * replica sets in the view converge on this assignment. */
 struct ring {
-    uint8_t *slots; /* replica_count slots per partition, leader first. */
+    /* There are replica_count slots per partition, leader first. */
+    uint8_t slots[RING_PARTITIONS_MAX * RING_REPLICAS_MAX];
     unsigned replica_count;
 };
 
@@ -3663,32 +3664,20 @@ static bool ring_assigns(unsigned partition_id, unsigned slot) {
 
 /* Assign the partitions to the members of a view that are not leaving. */
 static void ring_compute(struct ring *ring, const struct view *view) {
-    const struct cluster *cluster = &view->cluster;
-    struct ring_member candidates[NODES_MAX];
-    uint8_t candidate_slots[NODES_MAX];
-    unsigned count = 0;
+    struct ring_member candidates[NODES_MAX] = {0};
 
     for (unsigned slot = 0; slot < NODES_MAX; slot++) {
         const struct member *member = &view->members[slot];
 
-        if (!member_exists(member) || member_is_leaving(member))
-            continue;
-        candidates[count] = (struct ring_member){member->name, member->zone};
-        candidate_slots[count++] = (uint8_t)slot;
+        if (member_exists(member) && !member_is_leaving(member))
+            candidates[slot] = (struct ring_member){member->name, member->zone};
     }
-    free(ring->slots);
-    ring->slots = xcalloc(cluster->partition_count, RING_REPLICAS_MAX);
+    errno = 0;
     ring->replica_count =
-        ring_assign(candidates, count, cluster->partition_count,
-                    cluster->replication_factor, ring->slots);
-    if (count > 0 && ring->replica_count == 0)
-        panic("cannot compute the ring");
-
-    /* ring_assign() returns indexes into `candidates`. Convert them to
-     * slots. */
-    for (unsigned i = 0; i < cluster->partition_count * ring->replica_count;
-         i++)
-        ring->slots[i] = candidate_slots[ring->slots[i]];
+        ring_assign(candidates, NODES_MAX, node->partition_count,
+                    node->cluster.replication_factor, ring->slots);
+    if (ring->replica_count == 0 && errno == ENOMEM)
+        panic("out of memory");
 }
 
 /* ---- The text format. */

@@ -128,7 +128,7 @@ struct placement_rules {
  * `members`. */
 struct placement {
     const struct ring_member *members;
-    unsigned member_count;
+    unsigned member_count; /* Unused entries do not count. */
     unsigned partition_count;
     unsigned replica_count; /* Replicas per partition in the final result. */
     uint8_t *replicas;      /* The result, in the caller's array. */
@@ -141,17 +141,22 @@ struct placement {
 };
 
 /* Sort the members by name, so that the caller's order does not matter. */
-static void placement_order_members(struct placement *placement) {
+static void placement_order_members(struct placement *placement,
+                                    unsigned entry_count) {
     const struct ring_member *members = placement->members;
 
-    for (unsigned member = 0; member < placement->member_count; member++) {
+    for (unsigned member = 0; member < entry_count; member++) {
         unsigned position = 0;
 
-        for (unsigned other = 0; other < placement->member_count; other++) {
-            if (strcmp(members[other].name, members[member].name) < 0)
+        if (members[member].name == NULL)
+            continue;
+        for (unsigned other = 0; other < entry_count; other++) {
+            if (members[other].name != NULL &&
+                strcmp(members[other].name, members[member].name) < 0)
                 position++;
         }
         placement->draft_order[position] = (uint8_t)member;
+        placement->member_count++;
     }
 }
 
@@ -273,33 +278,33 @@ static void placement_fill(struct placement *placement) {
     placement_draft(placement, placement->replica_count, neither);
 }
 
-unsigned ring_assign(const struct ring_member *members, unsigned member_count,
+unsigned ring_assign(const struct ring_member *members, unsigned entry_count,
                      unsigned partition_count, unsigned replication_factor,
                      uint8_t *replicas) {
-    if (member_count == 0 || member_count > RING_MEMBERS_MAX)
+    if (entry_count > RING_MEMBERS_MAX)
         return 0;
     if (partition_count == 0 || partition_count > RING_PARTITIONS_MAX)
         return 0;
     if (replication_factor == 0 || replication_factor > RING_REPLICAS_MAX)
         return 0;
 
-    unsigned replica_count = replication_factor;
-    if (replica_count > member_count)
-        replica_count = member_count;
-
     struct placement *placement = calloc(1, sizeof *placement);
     if (placement == NULL)
         return 0;
     placement->members = members;
-    placement->member_count = member_count;
     placement->partition_count = partition_count;
-    placement->replica_count = replica_count;
     placement->replicas = replicas;
+    placement_order_members(placement, entry_count);
 
-    placement_order_members(placement);
-    for (unsigned member = 0; member < member_count; member++)
-        placement_rank_partitions(placement, member);
-    placement_fill(placement);
+    unsigned replica_count = replication_factor;
+    if (replica_count > placement->member_count)
+        replica_count = placement->member_count;
+    placement->replica_count = replica_count;
+
+    for (unsigned i = 0; i < placement->member_count; i++)
+        placement_rank_partitions(placement, placement->draft_order[i]);
+    if (replica_count > 0)
+        placement_fill(placement);
     free(placement);
     return replica_count;
 }

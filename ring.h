@@ -17,7 +17,7 @@
 
 /* A node of the cluster. The caller owns both strings. */
 struct ring_member {
-    const char *name; /* Must be unique within the cluster. */
+    const char *name; /* Unique in the cluster, or NULL in an unused entry. */
     const char *zone; /* Its failure domain, such as a machine or a rack. */
 };
 
@@ -44,12 +44,13 @@ unsigned ring_partition(uint64_t hash, unsigned partition_count);
 
 /*
  * Assign a replica set to each of `partition_count` partitions, choosing among
- * the `member_count` nodes in `members`.
+ * the nodes in `members`, an array of `entry_count` entries. Unused entries are
+ * skipped.
  *
  * Return the number of replicas per partition, R, which is the smaller of
- * `replication_factor` and `member_count`. Return 0 and leave `replicas`
- * unchanged if memory runs out, or if one of the three numbers is 0 or exceeds
- * its limit above.
+ * `replication_factor` and the number of nodes. Return 0 and leave `replicas`
+ * unchanged if there is no node, if memory runs out, or if one of the three
+ * numbers is 0 or exceeds its limit above.
  *
  * The caller provides `replicas`, an array of partition_count * R elements. On
  * return, replicas[partition * R + rank] is an index into `members`. Rank 0 is
@@ -69,7 +70,7 @@ unsigned ring_partition(uint64_t hash, unsigned partition_count);
  * The load bound follows Mirrokni, Thorup and Zadimoghaddam, "Consistent
  * Hashing with Bounded Loads", 2016. ring.c describes the algorithm.
  */
-unsigned ring_assign(const struct ring_member *members, unsigned member_count,
+unsigned ring_assign(const struct ring_member *members, unsigned entry_count,
                      unsigned partition_count, unsigned replication_factor,
                      uint8_t *replicas);
 

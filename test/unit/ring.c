@@ -288,6 +288,25 @@ static void test_member_order_does_not_matter(void **state) {
     }
 }
 
+static void test_unused_entries_are_skipped(void **state) {
+    static struct cluster dense, sparse;
+
+    (void)state;
+    cluster_init_zones(&dense, "aabbc", 1);
+    cluster_assign(&dense, PARTITIONS, REPLICAS);
+    assert_int_equal(ring_assign(sparse.members, RING_MEMBERS_MAX, PARTITIONS,
+                                 REPLICAS, sparse.replicas),
+                     0);
+
+    for (unsigned i = 0; i < dense.member_count; i++)
+        sparse.members[7 * i + 1] = dense.members[i];
+    assert_int_equal(ring_assign(sparse.members, RING_MEMBERS_MAX, PARTITIONS,
+                                 REPLICAS, sparse.replicas),
+                     REPLICAS);
+    for (unsigned i = 0; i < PARTITIONS * REPLICAS; i++)
+        assert_int_equal(sparse.replicas[i], 7 * dense.replicas[i] + 1);
+}
+
 static void test_replicas_and_leaders_are_balanced(void **state) {
     static struct cluster cluster;
 
@@ -357,6 +376,7 @@ int main(void) {
         cmocka_unit_test(test_out_of_range_arguments_are_rejected),
         cmocka_unit_test(test_placement_is_stable_across_releases),
         cmocka_unit_test(test_member_order_does_not_matter),
+        cmocka_unit_test(test_unused_entries_are_skipped),
         cmocka_unit_test(test_replicas_and_leaders_are_balanced),
         cmocka_unit_test(test_adding_a_member_moves_few_replicas),
         cmocka_unit_test(test_replicas_prefer_distinct_zones),
