@@ -6818,8 +6818,8 @@ static void view_adopt_proposal(const struct view *proposal) {
  * The view is stored under one key, and we send only one kind of request, a
  * transaction: "If the key still holds this text, store that one. In any case,
  * return what the key holds." We call this a swap. We adopt whatever view comes
- * back, whether or not it is the one that we proposed. Every two seconds we
- * also poll, by sending a swap whose condition cannot be true.
+ * back, whether or not it is the one that we proposed. Once a second we also
+ * poll, by sending a swap whose condition cannot be true.
  *
  * We use the HTTP/JSON gateway of etcd 3.4 and later, which encodes keys and
  * values in base64. The requests are HTTP/1.0, so a response simply ends when
@@ -6830,8 +6830,7 @@ static void view_adopt_proposal(const struct view *proposal) {
 #define ETCD_GET "{\"request_range\":{" ETCD_KEY "}}"
 
 #define ETCD_TIMEOUT_MS    1000
-#define ETCD_POLL_MS       2000
-#define ETCD_FAST_POLL_MS  500 /* While one of the servers does not work. */
+#define ETCD_POLL_MS       1000
 #define ETCD_RETRY_MS      10
 #define ETCD_SLOW_RETRY_MS 100 /* While etcd is down. */
 
@@ -6956,15 +6955,17 @@ static struct etcd_server *etcd_next_server(struct etcd *etcd) {
     return &etcd->servers[etcd->next_server++ % etcd->server_count];
 }
 
-/* Return the next server that works, or any server if none does. */
-static struct etcd_server *etcd_next_working_server(struct etcd *etcd) {
-    for (unsigned i = 0; i < etcd->server_count; i++) {
-        struct etcd_server *server = etcd_next_server(etcd);
+/* Choose the server for a swap. We prefer our own sidecar, because it cannot be
+ * cut off from us, and skip the servers that are known to fail. */
+static struct etcd_server *etcd_best_server(struct etcd *etcd) {
+    struct etcd_server *server = node->sidecar.server;
 
-        if (etcd_server_works(server))
-            return server;
-    }
-    return etcd_next_server(etcd);
+    if (server == NULL)
+        server = etcd_next_server(etcd);
+    for (unsigned i = 0; i <= etcd->server_count && !etcd_server_works(server);
+         i++)
+        server = etcd_next_server(etcd);
+    return server;
 }
 
 /* ---- Ending a call. */
@@ -7020,9 +7021,7 @@ static void etcd_finish_call(struct etcd *etcd) {
     etcd->must_overwrite = false;
     etcd->grace_end_runtime = node->runtime + ETCD_OUTAGE_MS;
     etcd->next_poll_at = node->now + ETCD_POLL_MS;
-    for (unsigned i = 0; i < etcd->server_count; i++)
-        if (!etcd_server_works(&etcd->servers[i]))
-            etcd->next_poll_at = node->now + ETCD_FAST_POLL_MS;
+
     node->planner.promote_after = node->now + PROMOTE_BATCH_MS;
     etcd_end_call(etcd);
 }
@@ -7245,6 +7244,8 @@ static void etcd_swap(struct etcd *etcd, struct etcd_server *server,
  * connect to us. If one does, we wait until they have been quiet for longer. */
 #define FOUND_DELAY_MS 200
 #define FOUND_QUIET_MS 5000
+
+#define DISCOVERY_INTERVAL_MS 2000
 
 /* A forced view skips at least this many numbers. */
 #define FORCE_STEP 65536
@@ -7707,7 +7708,7 @@ static bool etcd_propose(struct etcd *etcd, struct view *next) {
     } else {
         if (!plan_next_view(next) && !plan_seal(next))
             return false;
-        etcd_swap(etcd, etcd_next_working_server(etcd), buf_slice(&view->text));
+        etcd_swap(etcd, etcd_best_server(etcd), buf_slice(&view->text));
     }
     return true;
 }
@@ -7741,7 +7742,7 @@ static void view_step(struct etcd *etcd) {
         node->now < etcd->retry_at)
         return;
     if (etcd_needs_discovery(etcd)) {
-        etcd->next_discovery_at = node->now + ETCD_POLL_MS;
+        etcd->next_discovery_at = node->now + DISCOVERY_INTERVAL_MS;
         etcd_start_call(etcd, CALL_DISCOVER, &etcd->join_node, "");
         return;
     }
