@@ -100,7 +100,8 @@ build/test/%: test/integration/%.c $(TEST_HEADERS) $(PROGRAM) \
 # Optimizing these programs would take longer than running them, and they do not
 # have to be rebuilt when the server changes.
 QUICK_TESTS = command_line connections http_bodies http_syntax keys lifecycle \
-    listing preconditions ranges salvage system_routes values
+    listing preconditions ranges real_clients salvage system_routes values \
+    web_pages
 $(QUICK_TESTS:%=build/test/%): build/test/%: test/integration/%.c \
     $(TEST_HEADERS) | need-test
 	@mkdir -p $(@D)

@@ -430,30 +430,26 @@ enum error {
     /* The request is not valid HTTP. */
     ERR_LINE_TOO_LONG,
     ERR_HEADERS_TOO_LONG,
-    ERR_BAD_LINE_ENDING,
+    ERR_BAD_LINE,
     ERR_BAD_REQUEST_LINE,
-    ERR_BAD_PATH,
     ERR_BAD_HEADER,
-    ERR_CONTROL_CHARACTER,
     ERR_DUPLICATE_HEADER,
     ERR_BAD_HOST,
-    ERR_BAD_CONTENT_LENGTH,
-    ERR_AMBIGUOUS_LENGTH,
+    ERR_BAD_LENGTH,
     ERR_TRANSFER_ENCODING,
     ERR_BAD_HTTP_CHUNK,
 
     /* The request does not fit the API. */
     ERR_UNKNOWN_METHOD,
-    ERR_METHOD_FOR_KEY,
-    ERR_METHOD_FOR_PAGE,
+    ERR_UNSUPPORTED_METHOD,
+    ERR_FORBIDDEN_ORIGIN,
     ERR_RESERVED_PATH,
-    ERR_UNKNOWN_PATH,
-    ERR_BAD_QUERY,
     ERR_BAD_LISTING,
     ERR_BAD_KEY,
     ERR_BAD_PRECONDITION,
     ERR_CONTENT_RANGE,
     ERR_CONTENT_ENCODING,
+    ERR_MULTIPART_FORM,
     ERR_CONTENT_TYPE_TOO_LONG,
     ERR_UNEXPECTED_BODY,
     ERR_VALUE_TOO_LARGE,
@@ -494,6 +490,7 @@ enum http_method {
     HTTP_PUT,
     HTTP_POST,
     HTTP_DELETE,
+    HTTP_OPTIONS,
     HTTP_UNSUPPORTED, /* A standard method that we do not implement. */
     HTTP_UNKNOWN
 };
@@ -502,9 +499,10 @@ enum http_method {
  * text that was parsed. The slice of an absent header has a NULL pointer. */
 struct http {
     enum http_method method;
-    int minor_version; /* The x in HTTP/1.x. */
-    struct slice request_line, path, query;
-    struct slice host, connection, expect, authorization;
+    uint64_t minor_version; /* The x in HTTP/1.x. */
+    struct slice request_line;
+    struct slice path, query; /* Without the leading "/" and the "?". */
+    struct slice host, connection, expect, authorization, origin;
     struct slice content_length, content_type, content_encoding, content_range;
     struct slice transfer_encoding;
     struct slice if_match, if_none_match, range, if_range;
@@ -531,14 +529,12 @@ enum client_state {
     CLIENT_LISTING   /* We are collecting keys, partition by partition. */
 };
 
-/* One page of a listing. */
+/* The progress of one page of a listing. */
 struct listing {
-    struct buf prefix;
     uint64_t limit;  /* The number of keys that the client asked for. */
     uint64_t cursor; /* The next hash to list; 0 at the start and the end. */
     uint64_t lines_wanted;
     uint64_t started_at;
-    struct buf page;
 };
 
 /* The state of a connection from a client. */
@@ -555,7 +551,10 @@ struct client {
     struct buf headers;
     struct http http;
     enum route route;
-    struct buf key; /* The key or node name in the path, percent-decoded. */
+
+    /* What the URL names, percent-decoded. This is normally a key. On other
+     * routes it is a listing's prefix, a node's name or a page's path. */
+    struct buf key;
 
     /* Its body, of which we hold at most CHUNK_SIZE bytes at a time. */
     size_t body_bytes;       /* Decoded, at the front of the input buffer. */
@@ -569,6 +568,9 @@ struct client {
     uint64_t value_end;    /* The end of the range to send. */
 
     struct listing listing;
+
+    /* The response that is being prepared; see "HTTP responses". */
+    struct buf response_headers, response_body;
 };
 
 /* A link is a connection between two nodes; see "Heartbeats and leases". */
@@ -713,7 +715,7 @@ struct request {
 struct flags {
     const char *name, *host, *listen, *zone, *data_path;
     const char *initial_cluster, *join, *etcd;
-    const char *sync, *secret_file, *dump;
+    const char *sync, *secret_file, *allow_origin, *dump;
     uint64_t port, peer_port, max_value;
     uint64_t replicas, partitions; /* 0 if not given. */
     bool add, salvage, debug, help, version;
@@ -1330,22 +1332,19 @@ static const struct {
     [ERR_HEADERS_TOO_LONG] =
         {431,
          "the headers are longer than 16 KiB; send fewer or shorter headers"},
-    [ERR_BAD_LINE_ENDING] =
-        {400, "the request line and every header must end in CR LF"},
+    [ERR_BAD_LINE] = {400, "the request line and every header must end in CR "
+                           "LF, and must not contain other control characters"},
     [ERR_BAD_REQUEST_LINE] =
-        {400, "malformed request line; expected METHOD /path HTTP/1.1"},
-    [ERR_BAD_PATH] = {400, "the URL contains #, control or non-ASCII "
-                           "characters; percent-encode them"},
+        {400, "malformed request line; expected METHOD /path HTTP/1.1, with "
+              "any space or # in the path percent-encoded"},
     [ERR_BAD_HEADER] = {400, "malformed header; expected Name: value"},
-    [ERR_CONTROL_CHARACTER] =
-        {400, "a header contains a control character; remove it"},
     [ERR_DUPLICATE_HEADER] = {400,
                               "a header appears twice; send each header once"},
     [ERR_BAD_HOST] =
         {400, "the Host header is missing or malformed; send Host: HOST:PORT"},
-    [ERR_BAD_CONTENT_LENGTH] = {400, "Content-Length must be a decimal number"},
-    [ERR_AMBIGUOUS_LENGTH] = {400, "Transfer-Encoding requires HTTP/1.1 and "
-                                   "cannot be combined with Content-Length"},
+    [ERR_BAD_LENGTH] =
+        {400, "the length of the body is unclear; send either a decimal "
+              "Content-Length or, in HTTP/1.1, Transfer-Encoding"},
     [ERR_TRANSFER_ENCODING] =
         {501,
          "unsupported Transfer-Encoding; use chunked or send Content-Length"},
@@ -1354,13 +1353,14 @@ static const struct {
 
     [ERR_UNKNOWN_METHOD] =
         {501, "unknown method; use GET, HEAD, PUT, POST or DELETE"},
-    [ERR_METHOD_FOR_KEY] = {405, "this method is not allowed on a key; use "
-                                 "GET, HEAD, PUT, POST or DELETE"},
-    [ERR_METHOD_FOR_PAGE] = {405, "this path is read-only; use GET or HEAD"},
-    [ERR_RESERVED_PATH] = {403, "paths that begin with /_ are reserved; encode "
-                                "a key's leading underscore as %%5F"},
-    [ERR_UNKNOWN_PATH] = {404, "unknown reserved path; GET / lists the API"},
-    [ERR_BAD_QUERY] = {400, "unknown query parameter; GET / lists the API"},
+    [ERR_UNSUPPORTED_METHOD] = {405, "this method is not supported; use a "
+                                     "method that the Allow header lists"},
+    [ERR_FORBIDDEN_ORIGIN] = {403,
+                              "this web page may not write; to allow it, pass "
+                              "the value of its Origin header to -allowOrigin"},
+    [ERR_RESERVED_PATH] =
+        {403, "this path is reserved and cannot be written; choose another key "
+              "(GET / lists the reserved paths)"},
     [ERR_BAD_LISTING] = {400, "invalid listing query; the parameters are list, "
                               "prefix, limit (1 to 10000) and cursor"},
     [ERR_BAD_KEY] = {400,
@@ -1373,6 +1373,9 @@ static const struct {
                                 "supported; send the whole value"},
     [ERR_CONTENT_ENCODING] = {415, "Content-Encoding is not supported; send "
                                    "the value without that header"},
+    [ERR_MULTIPART_FORM] = {415,
+                            "multipart/form-data is not supported; send the "
+                            "file itself as the body, as curl -T FILE does"},
     [ERR_CONTENT_TYPE_TOO_LONG] =
         {400, "Content-Type is longer than 127 bytes; shorten it"},
     [ERR_UNEXPECTED_BODY] =
@@ -2722,11 +2725,11 @@ static void recovery_step(void) {
  */
 
 /* The punctuation that is allowed in each kind of text. */
-#define HTTP_TOKEN_CHARS  "!#$%&'*+-.^_`|~"
-#define HTTP_TARGET_CHARS "!\"$%&'()*+,-./:;<=>?@[\\]^_`{|}~"
-#define HTTP_HOST_CHARS   "-._~:[]"
+#define HTTP_TOKEN_CHARS "!#$%&'*+-.^_`|~"
+#define HTTP_HOST_CHARS  "-._~:[]"
 
 #define ETAG_DIGITS        16 /* An ETag is a version, in hexadecimal. */
+#define ETAG_LENGTH        18 /* The digits and their quotes. */
 #define LIST_LIMIT_DEFAULT 1000
 
 enum parse_result { PARSE_COMPLETE, PARSE_INCOMPLETE, PARSE_INVALID };
@@ -2756,19 +2759,26 @@ static bool comma_list_contains(struct slice list, const char *text) {
     return false;
 }
 
-/* Remove the CR at the end of a line. Return false if there is none. */
-static bool line_strip_cr(struct slice *line) {
-    if (line->len == 0 || line->data[line->len - 1] != '\r')
+/* Remove a character from the end of a slice. Return false if the slice does
+ * not end in that character. */
+static bool slice_strip_last(struct slice *s, int character) {
+    if (s->len == 0 || s->data[s->len - 1] != character)
         return false;
-    line->len--;
+    s->len--;
     return true;
 }
 
-static bool line_has_control_character(struct slice line) {
-    for (size_t i = 0; i < line.len; i++)
-        if (iscntrl(line.data[i]) && line.data[i] != '\t')
-            return true;
-    return false;
+/* Take the next line, without its CR LF. A line is invalid if it ends in a bare
+ * LF, or if it contains a control character other than a tab. */
+static enum parse_result line_next(struct slice *input, struct slice *line) {
+    if (!slice_split(input, '\n', line))
+        return PARSE_INCOMPLETE;
+    if (!slice_strip_last(line, '\r'))
+        return PARSE_INVALID;
+    for (size_t i = 0; i < line->len; i++)
+        if (iscntrl(line->data[i]) && line->data[i] != '\t')
+            return PARSE_INVALID;
+    return PARSE_COMPLETE;
 }
 
 /* ---- The request line and the headers. */
@@ -2803,50 +2813,41 @@ static enum error http_find_headers_end(struct slice input, size_t *scanned,
 }
 
 static enum http_method http_parse_method(struct slice name) {
-    static const struct {
-        const char *name;
-        enum http_method method;
-    } methods[] = {
-        {"GET", HTTP_GET},
-        {"HEAD", HTTP_HEAD},
-        {"PUT", HTTP_PUT},
-        {"POST", HTTP_POST},
-        {"DELETE", HTTP_DELETE},
-        {"PATCH", HTTP_UNSUPPORTED},
-        {"OPTIONS", HTTP_UNSUPPORTED},
-        {"TRACE", HTTP_UNSUPPORTED},
-        {"CONNECT", HTTP_UNSUPPORTED},
-    };
+    /* These names are in the order of enum http_method. */
+    static const char *const names[] = {"GET",  "HEAD",   "PUT",
+                                        "POST", "DELETE", "OPTIONS"};
 
-    for (size_t i = 0; i < ARRAY_LENGTH(methods); i++)
-        if (slice_equals(name, methods[i].name))
-            return methods[i].method;
+    for (unsigned method = 0; method < ARRAY_LENGTH(names); method++)
+        if (slice_equals(name, names[method]))
+            return method;
+    if (slice_equals(name, "PATCH") || slice_equals(name, "TRACE") ||
+        slice_equals(name, "CONNECT"))
+        return HTTP_UNSUPPORTED;
     return HTTP_UNKNOWN;
 }
 
-/* Parse "METHOD /path?query HTTP/1.x". */
-static enum error http_parse_request_line(struct slice line,
-                                          struct http *http) {
-    const size_t minor_index = strlen("HTTP/1.");
-    struct slice method, target, protocol = line;
+/* Parse "METHOD /path?query HTTP/1.x". Return false if the line is malformed.
+ * Bytes above 127 are accepted in the URL, because curl sends them as they were
+ * typed. */
+static bool http_parse_request_line(struct slice line, struct http *http) {
+    struct slice method, target, major_version;
 
     http->request_line = line;
-    if (!slice_split(&protocol, ' ', &method) ||
-        !slice_split(&protocol, ' ', &target))
-        return ERR_BAD_REQUEST_LINE;
+    if (!slice_split(&line, ' ', &method) ||
+        !slice_split(&line, ' ', &target) ||
+        !slice_split(&line, '.', &major_version))
+        return false;
     if (!slice_is_word(method, HTTP_TOKEN_CHARS) ||
         !slice_starts_with(target, "/"))
-        return ERR_BAD_REQUEST_LINE;
-    if (!slice_starts_with(protocol, "HTTP/1.") ||
-        protocol.len != minor_index + 1 || !isdigit(protocol.data[minor_index]))
-        return ERR_BAD_REQUEST_LINE;
-    http->minor_version = protocol.data[minor_index] - '0';
-    if (!slice_is_word(target, HTTP_TARGET_CHARS))
-        return ERR_BAD_PATH;
-    slice_next(&target, '?', &http->path);
-    http->query = target;
+        return false;
+    if (memchr(target.data, '#', target.len) != NULL ||
+        memchr(target.data, '\t', target.len) != NULL)
+        return false;
     http->method = http_parse_method(method);
-    return ERR_NONE;
+    http->query = slice_skip(target, strlen("/"));
+    slice_next(&http->query, '?', &http->path);
+    return slice_equals(major_version, "HTTP/1") && line.len == 1 &&
+           slice_to_number(line, 10, &http->minor_version);
 }
 
 /* Return the field that stores a header, or NULL if we ignore that header. */
@@ -2868,6 +2869,7 @@ static struct slice *http_header_field(struct http *http, struct slice name) {
         HEADER("Range", range),
         HEADER("If-Range", if_range),
         HEADER("Authorization", authorization),
+        HEADER("Origin", origin),
         HEADER("Content-Encoding", content_encoding),
         HEADER("Content-Range", content_range),
     };
@@ -2886,23 +2888,15 @@ static enum error http_parse_header(struct slice line, struct http *http) {
     if (!slice_split(&line, ':', &name) ||
         !slice_is_word(name, HTTP_TOKEN_CHARS))
         return ERR_BAD_HEADER;
-    struct slice value = slice_trim(line);
-    if (line_has_control_character(value))
-        return ERR_CONTROL_CHARACTER;
-
     struct slice *field = http_header_field(http, name);
     if (field == NULL)
         return ERR_NONE;
 
     /* Only Connection may be repeated, and any "close" in it takes effect. */
-    if (field == &http->connection) {
-        if (!comma_list_contains(*field, "close"))
-            *field = value;
-        return ERR_NONE;
-    }
-    if (field->data != NULL)
+    if (field->data != NULL && field != &http->connection)
         return ERR_DUPLICATE_HEADER;
-    *field = value;
+    if (!comma_list_contains(*field, "close"))
+        *field = slice_trim(line);
     return ERR_NONE;
 }
 
@@ -2912,18 +2906,11 @@ static enum error http_interpret_headers(struct http *http) {
     bool has_length = http->content_length.data != NULL;
 
     http->is_chunked = http->transfer_encoding.data != NULL;
-    http->expects_continue =
-        !is_http_1_0 && comma_list_contains(http->expect, "100-continue");
-    http->is_keep_alive =
-        !is_http_1_0 || comma_list_contains(http->connection, "keep-alive");
-    if (comma_list_contains(http->connection, "close"))
-        http->is_keep_alive = false;
-
     if (has_length &&
         !slice_to_number(http->content_length, 10, &http->body_length))
-        return ERR_BAD_CONTENT_LENGTH;
+        return ERR_BAD_LENGTH;
     if (http->is_chunked && (has_length || is_http_1_0))
-        return ERR_AMBIGUOUS_LENGTH;
+        return ERR_BAD_LENGTH;
     if (http->is_chunked &&
         !slice_equals_nocase(http->transfer_encoding, "chunked"))
         return ERR_TRANSFER_ENCODING;
@@ -2931,137 +2918,198 @@ static enum error http_interpret_headers(struct http *http) {
         return ERR_BAD_HOST;
     if (http->host.len > 0 && !slice_is_word(http->host, HTTP_HOST_CHARS))
         return ERR_BAD_HOST;
+
+    http->expects_continue =
+        !is_http_1_0 && comma_list_contains(http->expect, "100-continue");
+    if (!comma_list_contains(http->connection, "close"))
+        http->is_keep_alive =
+            !is_http_1_0 || comma_list_contains(http->connection, "keep-alive");
     return ERR_NONE;
 }
 
-/* Parse a sequence of header lines, up to and including the empty line. */
-static enum error http_parse_headers(struct slice text, struct http *http) {
+/* Parse the text that http_find_headers_end() has delimited. `http` must be
+ * zeroed. After an error we do not know where the next request begins, so
+ * is_keep_alive stays false. */
+static enum error http_parse(struct slice text, struct http *http) {
     struct slice line;
 
-    while (slice_split(&text, '\n', &line)) {
-        if (!line_strip_cr(&line))
-            return ERR_BAD_LINE_ENDING;
+    if (line_next(&text, &line) != PARSE_COMPLETE)
+        return ERR_BAD_LINE;
+    if (!http_parse_request_line(line, http))
+        return ERR_BAD_REQUEST_LINE;
+    while (line_next(&text, &line) == PARSE_COMPLETE) {
         if (line.len == 0)
-            break;
+            return http_interpret_headers(http);
         enum error error = http_parse_header(line, http);
         if (error != ERR_NONE)
             return error;
     }
-    return http_interpret_headers(http);
+    return ERR_BAD_LINE;
 }
 
-/* Parse the text that http_find_headers_end() has delimited. `http` must be
- * zeroed. After an error we do not know where the next request begins, so the
- * caller must close the connection. */
-static enum error http_parse(struct slice text, struct http *http) {
-    struct slice line;
+/* Return true if Content-Type names this type, with or without parameters. */
+static bool http_has_media_type(const struct http *http, const char *name) {
+    struct slice rest = http->content_type, type;
 
-    if (!slice_split(&text, '\n', &line) || !line_strip_cr(&line))
-        return ERR_BAD_LINE_ENDING;
-    enum error error = http_parse_request_line(line, http);
-    if (error != ERR_NONE)
-        return error;
-    return http_parse_headers(text, http);
+    return slice_next(&rest, ';', &type) &&
+           slice_equals_nocase(slice_trim(type), name);
 }
 
 /* ---- Chunked bodies. HTTP's chunks are unrelated to those of large values. */
 
-/* Check and consume the trailer headers that follow the last HTTP chunk. */
-static enum parse_result http_skip_trailers(struct slice *input) {
-    struct http ignored = {0};
-    size_t scanned = 0;
-    size_t len;
-
-    if (http_find_headers_end(*input, &scanned, &len) != ERR_NONE)
-        return PARSE_INVALID;
-    if (len == 0)
-        return PARSE_INCOMPLETE;
-    if (http_parse_headers((struct slice){input->data, len}, &ignored) !=
-        ERR_NONE)
-        return PARSE_INVALID;
-    *input = slice_skip(*input, len);
-    return PARSE_COMPLETE;
-}
-
 /* Consume the framing that precedes the data of an HTTP chunk: the CR LF after
  * the previous chunk, if there was one, and a line with the size. A size of 0
- * ends the body. Unless the result is PARSE_COMPLETE, disregard both
- * outputs. */
+ * ends the body, and then we also consume the trailer headers. Unless the
+ * result is PARSE_COMPLETE, disregard both outputs. */
 static enum parse_result
 http_chunk_parse_header(struct slice *input, bool is_first, uint64_t *size) {
-    bool is_too_long = input->len > REQUEST_LINE_MAX;
     struct slice line, digits;
+    enum parse_result result = line_next(input, &line);
 
-    if (!is_first) {
-        if (input->len < strlen("\r\n"))
-            return PARSE_INCOMPLETE;
-        if (!slice_starts_with(*input, "\r\n"))
-            return PARSE_INVALID;
-        *input = slice_skip(*input, strlen("\r\n"));
-    }
-    if (!slice_split(input, '\n', &line))
-        return is_too_long ? PARSE_INVALID : PARSE_INCOMPLETE;
-    if (!line_strip_cr(&line) || line_has_control_character(line))
-        return PARSE_INVALID;
+    if (result == PARSE_COMPLETE && !is_first)
+        result = line.len == 0 ? line_next(input, &line) : PARSE_INVALID;
+    if (result != PARSE_COMPLETE)
+        return result;
 
     /* A semicolon introduces extensions, which we ignore. */
     if (!slice_next(&line, ';', &digits) || !slice_to_number(digits, 16, size))
         return PARSE_INVALID;
-    return *size > 0 ? PARSE_COMPLETE : http_skip_trailers(input);
+    if (*size > 0)
+        return PARSE_COMPLETE;
+
+    /* We check the syntax of the trailer headers, but do not use them. */
+    struct http ignored = {0};
+    for (;;) {
+        result = line_next(input, &line);
+        if (result != PARSE_COMPLETE || line.len == 0)
+            return result;
+        if (http_parse_header(line, &ignored) != ERR_NONE)
+            return PARSE_INVALID;
+    }
 }
 
-/* ---- Keys in URLs. */
+/* ---- Keys in URLs.
+ *
+ * A path becomes a key in two steps. We remove its dot segments, as most
+ * clients do before they send it, and then we percent-decode it.
+ *
+ * A listing does the opposite, so that each of its lines can be appended to
+ * "http://host/". The line must also survive the changes that clients make:
+ *
+ *   Key         Line          Reason
+ *   ---------   -----------   -------------------------------------------------
+ *   /etc/conf   %2Fetc/conf   Python's requests drops a leading slash.
+ *   dir/        dir%2F        curl -T appends a file name to a trailing slash.
+ *   a/../b      a%2F..%2Fb    Clients remove dot segments.
+ *   ..          ?key=..       Browsers take even %2E%2E for a dot segment.
+ *   _ready      ?key=_ready   The path is reserved, however it is encoded.
+ */
+
+#define KEY_PARAMETER "key=" /* "/?key=K" is another URL for the key K. */
 
 enum url_part { URL_PATH, URL_QUERY };
 
-/* Append the decoded text to `out`. Return false if an escape is malformed. */
-static bool percent_decode(struct buf *out, struct slice text,
-                           enum url_part part) {
-    for (size_t i = 0; i < text.len; i++) {
-        uint64_t byte = text.data[i];
+/* This is defined in "Routes". */
+static bool path_is_reserved(struct slice path);
+
+static bool is_dot_segment(struct slice segment) {
+    return slice_equals(segment, ".") || slice_equals(segment, "..");
+}
+
+/* Copy a path to the empty buffer `out`, without its dot segments (RFC 3986,
+ * section 5.2.4). For example, "a/./b/../c" becomes "a/c". */
+static void path_remove_dot_segments(struct buf *out, struct slice path) {
+    for (bool has_slash = true; has_slash;) {
+        struct slice segment = path;
+
+        has_slash = slice_split(&path, '/', &segment);
+        if (!is_dot_segment(segment)) {
+            buf_add(out, segment.data, segment.len + (has_slash ? 1 : 0));
+        } else if (slice_equals(segment, "..") && out->len > 0) {
+            /* Remove the previous segment and the slash that follows it. */
+            do
+                out->len--;
+            while (out->len > 0 && out->data[out->len - 1] != '/');
+        }
+    }
+}
+
+/* Decode a buffer in place. Return false if an escape is malformed. */
+static bool percent_decode(struct buf *buf, enum url_part part) {
+    size_t encoded_len = buf->len;
+
+    buf->len = 0;
+    for (size_t i = 0; i < encoded_len; i++) {
+        uint64_t byte = buf->data[i];
 
         if (byte == '+' && part == URL_QUERY) {
             byte = ' ';
         } else if (byte == '%') {
-            struct slice digits = {text.data + i + 1, 2};
+            struct slice digits = {buf->data + i + 1, 2};
 
-            if (i + digits.len >= text.len ||
-                !slice_to_number(digits, 16, &byte))
-                return false;
             i += digits.len;
+            if (i >= encoded_len || !slice_to_number(digits, 16, &byte))
+                return false;
         }
-        *buf_extend(out, 1) = (uint8_t)byte;
+        buf->data[buf->len++] = (uint8_t)byte;
     }
     return true;
 }
 
-/* Append a key in a form that can be used in a URL. A leading underscore is
- * escaped, because paths that begin with "/_" are reserved. */
-static void percent_encode(struct buf *out, struct slice key) {
-    for (size_t i = 0; i < key.len; i++) {
-        struct slice byte = {key.data + i, 1};
+/* Append text in a form that can be used in a path or in a query. */
+static void percent_encode(struct buf *out, struct slice text) {
+    struct slice rest = text, segment;
+    bool has_dot_segment = false;
 
-        if (slice_is_word(byte, i == 0 ? "/-.~" : "/-.~_"))
+    while (slice_next(&rest, '/', &segment))
+        if (is_dot_segment(segment))
+            has_dot_segment = true;
+    for (size_t i = 0; i < text.len; i++) {
+        struct slice byte = {text.data + i, 1};
+        bool can_keep_slash = !has_dot_segment && i > 0 && i + 1 < text.len;
+
+        if (slice_is_word(byte, can_keep_slash ? "-._~/" : "-._~"))
             buf_add_slice(out, byte);
         else
-            buf_printf(out, "%%%02X", key.data[i]);
+            buf_printf(out, "%%%02X", text.data[i]);
     }
 }
 
-/* Parse the query of a listing. Return false if it is invalid. */
-static bool listing_parse_query(struct listing *listing, struct slice query) {
+/* Append the URL of a key, relative to "http://host/". */
+static void key_format_url(struct buf *out, struct slice key) {
+    if (is_dot_segment(key) || path_is_reserved(key))
+        buf_add_text(out, "?" KEY_PARAMETER);
+    percent_encode(out, key);
+}
+
+/* Return true if a query has the parameter `name` or `name=`. Many libraries
+ * can only produce the second form. */
+static bool query_has_flag(struct slice query, const char *name) {
+    struct slice parameter;
+
+    while (slice_next(&query, '&', &parameter)) {
+        slice_strip_last(&parameter, '=');
+        if (slice_equals(parameter, name))
+            return true;
+    }
+    return false;
+}
+
+/* Parse the query of a listing, and decode its prefix into the empty buffer
+ * `prefix`. Return false if the query is invalid. An unknown parameter is
+ * invalid, because a mistyped "prefix" would list every key. */
+static bool listing_parse_query(struct listing *listing, struct buf *prefix,
+                                struct slice query) {
     struct slice value;
 
-    listing->limit = LIST_LIMIT_DEFAULT;
-    listing->cursor = 0;
+    *listing = (struct listing){.limit = LIST_LIMIT_DEFAULT};
     while (slice_next(&query, '&', &value)) {
         struct slice name = empty_slice;
-        bool is_valid;
+        bool is_valid = true;
 
         slice_next(&value, '=', &name);
-        if (slice_equals(name, "prefix"))
-            is_valid = listing->prefix.len == 0 &&
-                       percent_decode(&listing->prefix, value, URL_QUERY);
+        if (slice_equals(name, "prefix") && prefix->len == 0)
+            buf_add_slice(prefix, value);
         else if (slice_equals(name, "limit"))
             is_valid = slice_to_number(value, 10, &listing->limit);
         else if (slice_equals(name, "cursor"))
@@ -3071,8 +3119,8 @@ static bool listing_parse_query(struct listing *listing, struct slice query) {
         if (!is_valid)
             return false;
     }
-    return listing->limit >= 1 && listing->limit <= LIST_LIMIT_MAX &&
-           listing->prefix.len <= KEY_MAX;
+    return percent_decode(prefix, URL_QUERY) && prefix->len <= KEY_MAX &&
+           listing->limit >= 1 && listing->limit <= LIST_LIMIT_MAX;
 }
 
 /* ---- Preconditions and ranges. */
@@ -3087,9 +3135,9 @@ static bool etag_list_is_valid(struct slice list) {
     while (comma_list_next(&list, &tag)) {
         if (tag.len == 0 || slice_equals(tag, "*"))
             continue;
+        bool has_closing_quote = slice_strip_last(&tag, '"');
         bool has_opening_quote =
             slice_starts_with(tag, "\"") || slice_starts_with(tag, "W/\"");
-        bool has_closing_quote = tag.len >= 2 && tag.data[tag.len - 1] == '"';
         if (!has_opening_quote || !has_closing_quote)
             return false;
     }
@@ -3100,64 +3148,50 @@ static bool etag_list_is_valid(struct slice list) {
  * If-None-Match compares weakly, and ignores that prefix. */
 enum etag_comparison { ETAG_STRONG, ETAG_WEAK };
 
-/* Return true if a valid list of ETags matches an existing version. */
+/* Return true if a list of ETags, which may be empty, matches an existing
+ * version. */
 static bool etag_list_matches(struct slice list, uint64_t version,
                               enum etag_comparison comparison) {
-    struct slice tag;
+    char weak_tag[sizeof "W/" + ETAG_LENGTH];
 
-    while (comma_list_next(&list, &tag)) {
-        if (comparison == ETAG_WEAK && slice_starts_with(tag, "W/"))
-            tag = slice_skip(tag, strlen("W/"));
-        if (slice_equals(tag, "*"))
-            return true;
-        if (tag.len != ETAG_DIGITS + 2)
-            continue; /* Ours are always this long, with their quotes. */
-
-        struct slice digits = {tag.data + 1, ETAG_DIGITS};
-        uint64_t listed;
-        if (slice_to_number(digits, 16, &listed) && listed == version)
-            return true;
-    }
-    return false;
+    if (list.len == 0)
+        return false;
+    snprintf(weak_tag, sizeof weak_tag, "W/\"%016" PRIx64 "\"", version);
+    if (comparison == ETAG_WEAK && comma_list_contains(list, weak_tag))
+        return true;
+    return comma_list_contains(list, weak_tag + strlen("W/")) ||
+           comma_list_contains(list, "*");
 }
 
-struct byte_range {
-    uint64_t start, end; /* The end is exclusive. */
-};
-
-/* Apply a Range header to a value of `size` bytes (RFC 9110, section 14.1).
- * Return false, leaving `range` unchanged, if the header should be ignored, for
- * example because it names several ranges. The range is unsatisfiable if it
- * starts at or beyond `size`. */
+/* Apply a Range header to a value of `size` bytes (RFC 9110, section 14.1). Set
+ * *start to the first byte of the range, and *end to the byte after the last.
+ * Return false, changing neither, if the header should be ignored, for example
+ * because it names several ranges. The range is unsatisfiable if it starts at
+ * or beyond `size`. */
 static bool http_parse_range(struct slice header, uint64_t size,
-                             struct byte_range *range) {
+                             uint64_t *start, uint64_t *end) {
     struct slice unit, first_text, last_text = header;
     uint64_t first, last = UINT64_MAX;
 
     if (!slice_split(&last_text, '=', &unit) ||
-        !slice_equals_nocase(unit, "bytes"))
+        !slice_equals_nocase(unit, "bytes") ||
+        !slice_split(&last_text, '-', &first_text))
         return false;
-    if (!slice_split(&last_text, '-', &first_text))
-        return false;
-
-    /* "bytes=-N" selects the last N bytes. */
     if (first_text.len == 0) {
-        uint64_t count;
+        uint64_t count; /* "bytes=-COUNT" selects the end of the value. */
 
-        if (!slice_to_number(last_text, 10, &count) || (count > 0 && size == 0))
+        if (!slice_to_number(last_text, 10, &count))
             return false;
-        *range = (struct byte_range){size - min(count, size), size};
-        return true;
+        first = size - min(count, size);
+    } else {
+        /* The header is "bytes=FIRST-LAST" or "bytes=FIRST-". */
+        if (last_text.len > 0 && !slice_to_number(last_text, 10, &last))
+            return false;
+        if (!slice_to_number(first_text, 10, &first) || last < first)
+            return false;
     }
-
-    /* Otherwise it is "bytes=FIRST-LAST" or "bytes=FIRST-". */
-    if (!slice_to_number(first_text, 10, &first))
-        return false;
-    if (last_text.len > 0 && !slice_to_number(last_text, 10, &last))
-        return false;
-    if (last < first)
-        return false;
-    *range = (struct byte_range){first, last < size ? last + 1 : size};
+    *start = first;
+    *end = last < size ? last + 1 : size;
     return true;
 }
 
@@ -8115,7 +8149,7 @@ static void list_execute(struct partition *partition, struct request *request,
             continue;
         lines_wanted--;
         if (lines_wanted > 0)
-            percent_encode(&lines, record.key);
+            key_format_url(&lines, record.key);
         else
             cursor = entry->hash; /* This is the extra line. */
         buf_add_text(&lines, "\n");
@@ -8567,53 +8601,128 @@ static void handle_result(struct conn *link, const struct message *message) {
 }
 
 /* ------------------------------------------------------------ HTTP responses
- *
- * A response is written straight into the client's output buffer, in this
- * order: response_begin(), any extra headers, and response_finish(). Each
- * header is written with the CR LF that precedes it.
+ * To respond, append any extra header lines to client->response_headers and the
+ * body to client->response_body, and call respond(). Only a stored value takes
+ * a shortcut: its bytes are copied straight to the output buffer, after
+ * response_send_headers().
  */
 
-static bool client_keeps_connection(const struct client *client) {
-    return client->http.is_keep_alive && !node_is_stopping();
+/* Return a status followed by its reason phrase. */
+static const char *status_with_reason(unsigned status) {
+    /* The most frequent statuses come first. */
+    static const char *const texts[] = {"200 OK",
+                                        "204 No Content",
+                                        "201 Created",
+                                        "404 Not Found",
+                                        "202 Accepted",
+                                        "206 Partial Content",
+                                        "304 Not Modified",
+                                        "400 Bad Request",
+                                        "403 Forbidden",
+                                        "405 Method Not Allowed",
+                                        "409 Conflict",
+                                        "412 Precondition Failed",
+                                        "413 Content Too Large",
+                                        "414 URI Too Long",
+                                        "415 Unsupported Media Type",
+                                        "416 Range Not Satisfiable",
+                                        "431 Request Header Fields Too Large",
+                                        "501 Not Implemented",
+                                        "503 Service Unavailable",
+                                        "504 Gateway Timeout",
+                                        "507 Insufficient Storage"};
+
+    for (size_t i = 0; i < ARRAY_LENGTH(texts); i++)
+        if (strtoul(texts[i], NULL, 10) == status)
+            return texts[i];
+    return "500 Internal Server Error";
 }
 
-/* Write the status line and the headers that every response has. */
-static void response_begin(struct conn *conn, unsigned status) {
-    struct slice line = conn->client.http.request_line;
+/* ---- Web pages.
+ *
+ * A browser lets any page send a form to any server, but it names the page's
+ * site in the Origin header. We therefore reject a write that has this header,
+ * unless -allowOrigin lists the origin. A script can read a response only if
+ * the response has CORS headers, which we add for the same origins. */
+
+#define ORIGIN_MAX 300 /* Enough for a scheme, any hostname and a port. */
+
+/* Return true if a request comes from a web page that -allowOrigin lists. */
+static bool origin_is_allowed(struct slice origin) {
+    char text[ORIGIN_MAX];
+
+    if (origin.len == 0 || node->flags.allow_origin == NULL)
+        return false;
+    struct slice list = slice_of(node->flags.allow_origin);
+    snprintf(text, sizeof text, "%.*s", (int)origin.len, origin.data);
+    return comma_list_contains(list, text) || comma_list_contains(list, "*");
+}
+
+/* Add the headers for CORS. Before most requests, a browser asks for permission
+ * with an OPTIONS request, the preflight. Only the preflight needs the methods
+ * and the request headers, but they do no harm in other responses. */
+static void response_add_cors(struct buf *out, struct slice origin) {
+    /* A cache must not reuse a response for a page with another origin. */
+    if (node->flags.allow_origin != NULL)
+        buf_add_text(out, "Vary: Origin\r\n");
+    if (!origin_is_allowed(origin))
+        return;
+    buf_printf(out,
+               "Access-Control-Allow-Origin: %.*s\r\n"
+               "Access-Control-Allow-Methods: GET, HEAD, PUT, POST, DELETE\r\n"
+               "Access-Control-Allow-Headers: Authorization, Content-Type, "
+               "If-Match, If-None-Match, If-Range, Range, *\r\n"
+               "Access-Control-Expose-Headers: Accept-Ranges, Allow, "
+               "Content-Range, ETag, Link, Retry-After\r\n"
+               "Access-Control-Max-Age: 600\r\n",
+               (int)origin.len, origin.data);
+}
+
+/* ---- Sending a response. */
+
+static void response_add_etag(struct buf *headers, uint64_t version) {
+    buf_add_text(headers, "ETag: \"");
+    buf_add_number(headers, version, 16, ETAG_DIGITS);
+    buf_add_text(headers, "\"\r\n");
+}
+
+/* Send the status line and all headers, for a body of `length` bytes. An empty
+ * content type is left out, so that a browser can recognize the content. */
+static void response_send_headers(struct conn *conn, unsigned status,
+                                  struct slice content_type, uint64_t length) {
+    struct http *http = &conn->client.http;
+    struct buf *out = &conn->out;
 
     node->stats.responses[status]++;
     if (node->flags.debug)
-        server_log("debug", "request %.*s status=%u", (int)line.len,
-                   (const char *)line.data, status);
-    buf_add_text(&conn->out, "HTTP/1.1 ");
-    buf_add_number(&conn->out, status, 10, 1);
-    buf_add_text(&conn->out, " \r\nCache-Control: no-cache\r\nDate: ");
-    buf_add_text(&conn->out, node->http_date);
-}
+        server_log("debug", "request %.*s status=%u",
+                   (int)http->request_line.len, http->request_line.data,
+                   status);
 
-static void response_add_etag(struct conn *conn, uint64_t version) {
-    buf_add_text(&conn->out, "\r\nETag: \"");
-    buf_add_number(&conn->out, version, 16, ETAG_DIGITS);
-    buf_add_text(&conn->out, "\"");
-}
+    /* We do not read the rest of a body, so the connection cannot be reused. */
+    if (!conn->client.is_body_complete || node_is_stopping())
+        http->is_keep_alive = false;
 
-/* Write the remaining headers for a body of `length` bytes, and the empty
- * line. */
-static void response_end_headers(struct conn *conn, unsigned status,
-                                 struct slice content_type, uint64_t length) {
-    struct buf *out = &conn->out;
-
-    if (status != 204 && status != 304) {
+    buf_add_text(out, "HTTP/1.1 ");
+    buf_add_text(out, status_with_reason(status));
+    buf_add_text(out, "\r\nCache-Control: no-cache\r\nDate: ");
+    buf_add_text(out, node->http_date);
+    if (content_type.len > 0) {
         buf_add_text(out, "\r\nContent-Type: ");
         buf_add_slice(out, content_type);
+    }
+    if (status != 204 && status != 304) {
         buf_add_text(out, "\r\nContent-Length: ");
         buf_add_number(out, length, 10, 1);
     }
-    if (!client_keeps_connection(&conn->client))
+    if (!http->is_keep_alive)
         buf_add_text(out, "\r\nConnection: close");
-    else if (conn->client.http.minor_version == 0)
+    else if (http->minor_version == 0)
         buf_add_text(out, "\r\nConnection: keep-alive");
-    buf_add_text(out, "\r\n\r\n");
+    buf_add_text(out, "\r\n");
+    buf_add_slice(out, buf_slice(&conn->client.response_headers));
+    response_add_cors(out, http->origin);
+    buf_add_text(out, "\r\n");
 }
 
 /* Discard the part of the request body that is in the input buffer. */
@@ -8627,63 +8736,51 @@ static void client_consume_body(struct conn *conn) {
 static void client_end_request(struct conn *conn) {
     struct client *client = &conn->client;
 
-    if (!client_keeps_connection(client))
-        client->is_closing = true;
+    client->is_closing = !client->http.is_keep_alive;
     client->state = CLIENT_HEADERS;
     client->headers.len = 0;
     client->key.len = 0;
     client->upload_id = 0;
     client->value_offset = 0;
-    client->listing.prefix.len = 0;
-    buf_free(&client->listing.page);
+    client->response_headers.len = 0;
+    buf_free(&client->response_body);
     client_consume_body(conn);
-    conn_schedule(conn);
 }
 
-/* Complete a response that has been begun, and end the request. */
-static void response_finish(struct conn *conn, unsigned status,
-                            const char *content_type, struct slice body) {
-    response_end_headers(conn, status, slice_of(content_type), body.len);
+/* Send the response that has been prepared, and end the request. */
+static void respond(struct conn *conn, unsigned status,
+                    const char *content_type) {
+    struct slice body = buf_slice(&conn->client.response_body);
+
+    response_send_headers(conn, status, slice_of(content_type), body.len);
     if (conn->client.http.method != HTTP_HEAD)
         buf_add_slice(&conn->out, body);
     client_end_request(conn);
 }
 
-/* Complete an error response that has been begun, and end the request. */
-static void response_finish_error(struct conn *conn, unsigned status,
-                                  struct slice message) {
-    struct buf line = {0};
+/* Respond with an error status and one line of text. */
+static void respond_message(struct conn *conn, unsigned status,
+                            struct slice message) {
+    struct client *client = &conn->client;
 
-    /* We do not read the rest of the body, so the connection cannot be
-     * reused. */
-    if (!conn->client.is_body_complete)
-        conn->client.http.is_keep_alive = false;
     if (status == 503)
-        buf_add_text(&conn->out, "\r\nRetry-After: 1");
-    buf_add_slice(&line, message);
-    buf_add_text(&line, "\n");
-    response_finish(conn, status, "text/plain", buf_slice(&line));
-    buf_free(&line);
+        buf_add_text(&client->response_headers, "Retry-After: 1\r\n");
+    client->response_body.len = 0; /* A listing may have failed halfway. */
+    buf_add_slice(&client->response_body, message);
+    buf_add_text(&client->response_body, "\n");
+    respond(conn, status, "text/plain");
 }
 
-/* Send a complete error response. See error_format() for `detail`. */
+/* Respond with an error from error_table. See error_format() for `detail`. */
 static void respond_error(struct conn *conn, enum error error,
                           const char *detail) {
-    unsigned status = error_table[error].status;
     char message[MESSAGE_TEXT_MAX];
 
-    response_begin(conn, status);
-    if (error == ERR_METHOD_FOR_KEY)
-        buf_add_text(&conn->out, "\r\nAllow: GET, HEAD, PUT, POST, DELETE");
-    if (error == ERR_METHOD_FOR_PAGE)
-        buf_add_text(&conn->out, "\r\nAllow: GET, HEAD");
-    if (error == ERR_RANGE_NOT_SATISFIABLE)
-        buf_printf(&conn->out, "\r\nContent-Range: bytes */%s", detail);
     error_format(message, error, detail);
-    response_finish_error(conn, status, slice_of(message));
+    respond_message(conn, error_table[error].status, slice_of(message));
 }
 
-/* Send an error response whose detail is a size in bytes. */
+/* Respond with an error whose detail is a size in bytes. */
 static void respond_size_error(struct conn *conn, enum error error,
                                uint64_t size) {
     char detail[24];
@@ -8700,8 +8797,7 @@ static void response_send_value_part(struct conn *conn, struct slice part) {
     uint64_t len =
         min(part.len - start, client->value_end - client->value_offset);
 
-    if (len > 0)
-        buf_add(&conn->out, part.data + start, (size_t)len);
+    buf_add(&conn->out, part.data + start, (size_t)len);
     client->value_offset += len;
     if (client->value_offset == client->value_end)
         client_end_request(conn);
@@ -8990,15 +9086,16 @@ static void download_handle_chunk(struct conn *conn,
 }
 
 /* -------------------------------------------------------------------- Routes
+ * The paths in page_table and all paths under "/_nodes/" are reserved. Any
+ * other path is a key. This node renders a page from what it knows, without
+ * contacting another node. To add a page, write its function, and list it in
+ * page_table and in help_text.
  *
- * The path "/" and all paths that begin with "/_" are reserved. Most of them
- * are pages that this node renders from what it knows, without contacting any
- * other. To add a page, write its function, and list it in page_table and in
- * help_text.
+ * The functions in this chapter take a path without its leading slash.
  */
 
-#define REPLICAS_PATH     "/_nodes/"        /* Followed by a key. */
-#define DECOMMISSION_PATH "/_nodes/delete/" /* Followed by a node's name. */
+#define REPLICAS_PATH     "_nodes/"        /* Followed by a key. */
+#define DECOMMISSION_PATH "_nodes/delete/" /* Followed by a node's name. */
 
 /* ---- Pages. */
 
@@ -9007,6 +9104,7 @@ static const char help_text[] =
     "estoraje is a distributed key-value store. Any node serves any key.\n"
     "\nKeys:\n"
     "curl -T FILE $/photo.jpg  # Store a file.\n"
+    "curl -T FILE -H 'Content-Type: text/css' $/a.css  # Store its type too.\n"
     "curl -d hello $/greeting  # Store a value.\n"
     "curl $/greeting  # Read it. Add -I for its size and ETag.\n"
     "curl -r 0-99 $/photo.jpg  # Read a range of bytes.\n"
@@ -9029,7 +9127,11 @@ static const char help_text[] =
     "curl -X DELETE $/_nodes/delete/NAME  # Decommission a node.\n"
     "curl -X DELETE '$/_nodes/delete/NAME?force'  # Even if data is lost.\n"
     "curl -X DELETE '$/_etcd?force'  # Replace a lost etcd; see the README.\n"
-    "\nA key can have up to 1024 bytes. Write a leading underscore as %5F.\n";
+    "\nThe paths that begin with /_ above, and all paths under /_nodes/, are "
+    "reserved.\n"
+    "Append a line of a listing to $/ to reach its key.\n"
+    "A web page can use this API only if -allowOrigin lists its origin.\n"
+    "A key can have up to 1024 bytes.\n";
 
 static void render_help(struct buf *out) {
     for (const char *c = help_text; *c != '\0'; c++) {
@@ -9231,9 +9333,11 @@ static void render_replicas(struct buf *out, struct slice key) {
 
 static void render_gauge(struct buf *out, const char *name, double value,
                          const char *help) {
-    buf_printf(out, "# HELP estoraje_%s %s\n", name, help);
-    buf_printf(out, "# TYPE estoraje_%s gauge\n", name);
-    buf_printf(out, "estoraje_%s %.15g\n", name, value);
+    buf_printf(out,
+               "# HELP estoraje_%s %s\n"
+               "# TYPE estoraje_%s gauge\n"
+               "estoraje_%s %.15g\n",
+               name, help, name, name, value);
 }
 
 /* Render what is wrong with the cluster, as far as this node can tell. */
@@ -9362,7 +9466,7 @@ static const struct page {
 /* Return the page with this path, or NULL if there is none. */
 static const struct page *page_find(struct slice path) {
     for (size_t i = 0; i < ARRAY_LENGTH(page_table); i++)
-        if (slice_equals(path, page_table[i].path))
+        if (slice_equals(path, page_table[i].path + strlen("/")))
             return &page_table[i];
     return NULL;
 }
@@ -9428,14 +9532,14 @@ static enum error node_check_requirement(enum requirement requirement,
 
 /* ---- Decommissioning a node. */
 
-static bool admin_is_authorized(const struct http *http) {
-    struct slice scheme, secret = http->authorization;
+/* Check the Authorization header of an administrative request. */
+static enum error admin_check_secret(struct slice header) {
+    struct slice scheme;
+    bool has_secret = slice_split(&header, ' ', &scheme) &&
+                      slice_equals_nocase(scheme, "Bearer") &&
+                      slice_equals(header, node->secret);
 
-    if (node->secret[0] == '\0')
-        return true;
-    return slice_split(&secret, ' ', &scheme) &&
-           slice_equals_nocase(scheme, "Bearer") &&
-           slice_equals(secret, node->secret);
+    return has_secret || node->secret[0] == '\0' ? ERR_NONE : ERR_BAD_SECRET;
 }
 
 /* Return the slot of the member with this name, or NO_SLOT. While a node is
@@ -9505,106 +9609,104 @@ static enum error admin_decommission(struct slice name, bool is_forced) {
 
 /* ---- Routing and validating a request from its headers alone. */
 
+/* Return true if a decoded path does not name a key. */
 static bool path_is_reserved(struct slice path) {
-    return slice_equals(path, "/") || slice_starts_with(path, "/_");
+    /* Most requests can skip the search. */
+    if (path.len > 0 && path.data[0] != '_')
+        return false;
+    return slice_starts_with(path, REPLICAS_PATH) || page_find(path) != NULL;
 }
 
-static enum route route_find(const struct http *http) {
-    if (!path_is_reserved(http->path))
+/* Choose the route for a decoded path. */
+static enum route route_find(const struct http *http, struct slice path) {
+    if (!path_is_reserved(path))
         return ROUTE_KEY;
     if (http->method == HTTP_DELETE &&
-        slice_starts_with(http->path, DECOMMISSION_PATH))
+        slice_starts_with(path, DECOMMISSION_PATH))
         return ROUTE_DECOMMISSION;
-    if (http->method == HTTP_DELETE && slice_equals(http->path, "/_etcd") &&
-        slice_equals(http->query, "force"))
+    if (http->method == HTTP_DELETE && slice_equals(path, "_etcd") &&
+        query_has_flag(http->query, "force"))
         return ROUTE_ETCD_RESTART;
-    if (slice_starts_with(http->path, REPLICAS_PATH))
+    if (slice_starts_with(path, REPLICAS_PATH))
         return ROUTE_REPLICAS;
-    if (slice_equals(http->path, "/") && http->query.len > 0)
-        return ROUTE_LISTING;
-    return ROUTE_PAGE;
+    return path.len == 0 && http->query.len > 0 ? ROUTE_LISTING : ROUTE_PAGE;
 }
 
-static enum error route_check_method(enum route route,
-                                     const struct http *http) {
-    if (http->method == HTTP_UNKNOWN)
-        return ERR_UNKNOWN_METHOD;
-    if (http->method == HTTP_UNSUPPORTED)
-        return route == ROUTE_KEY ? ERR_METHOD_FOR_KEY : ERR_METHOD_FOR_PAGE;
-    if (http_is_read(http) || route == ROUTE_KEY || route == ROUTE_DECOMMISSION)
-        return ERR_NONE;
-    return slice_equals(http->path, "/") ? ERR_METHOD_FOR_PAGE
-                                         : ERR_RESERVED_PATH;
+/* Decode the URL into client->key, and choose the route. Return false if an
+ * escape is malformed. */
+static bool route_parse_url(struct client *client) {
+    struct slice query = client->http.query, parameter;
+    struct buf *key = &client->key;
+
+    client->route = ROUTE_KEY;
+    path_remove_dot_segments(key, client->http.path);
+    if (key->len == 0 && slice_starts_with(query, KEY_PARAMETER)) {
+        slice_next(&query, '&', &parameter);
+        buf_add_slice(key, slice_skip(parameter, strlen(KEY_PARAMETER)));
+        return percent_decode(key, URL_QUERY);
+    }
+    if (!percent_decode(key, URL_PATH))
+        return false;
+    client->route = route_find(&client->http, buf_slice(key));
+    return true;
 }
 
-/* Return true if a request other than a listing has no query or a known one. */
-static bool route_accepts_query(enum route route, const struct http *http) {
-    if (http->query.len == 0)
-        return true;
-    if (route == ROUTE_DECOMMISSION)
-        return slice_equals(http->query, "force");
-    return route == ROUTE_KEY && http_is_read(http) &&
-           slice_equals(http->query, "stale");
-}
-
-static enum error route_check_headers(const struct http *http) {
+static enum error route_check_key_request(const struct http *http,
+                                          size_t key_len) {
+    if (key_len == 0 || key_len > KEY_MAX)
+        return ERR_BAD_KEY;
     if (!etag_list_is_valid(http->if_match) ||
         !etag_list_is_valid(http->if_none_match))
         return ERR_BAD_PRECONDITION;
     if (!http_has_value(http))
         return ERR_NONE;
 
-    /* Ignoring either of these would store something other than the value. */
+    /* In these three cases, the body is not the value itself. */
     if (http->content_range.data != NULL)
         return ERR_CONTENT_RANGE;
     if (http->content_encoding.len > 0 &&
         !slice_equals_nocase(http->content_encoding, "identity"))
         return ERR_CONTENT_ENCODING;
+    if (http_has_media_type(http, "multipart/form-data"))
+        return ERR_MULTIPART_FORM;
+
     if (http->content_type.len > CONTENT_TYPE_MAX)
         return ERR_CONTENT_TYPE_TOO_LONG;
     return ERR_NONE;
 }
 
-/* Return the part of the path that names a key or a node. */
-static struct slice route_argument(enum route route, struct slice path) {
-    if (route == ROUTE_DECOMMISSION)
-        return slice_skip(path, strlen(DECOMMISSION_PATH));
-    if (route == ROUTE_REPLICAS)
-        return slice_skip(path, strlen(REPLICAS_PATH));
-    return slice_skip(path, strlen("/"));
-}
-
-/* Choose the route of a parsed request, and validate the request. Decode the
- * key or node name in its path, or the query if it is a listing. */
+/* Choose the route of a parsed request, and validate the request. */
 static enum error route_request(struct client *client) {
     const struct http *http = &client->http;
-    enum route route = route_find(http);
-    enum error error = route_check_method(route, http);
+    bool is_url_valid = route_parse_url(client);
+    bool is_write = !http_is_read(http);
 
-    client->route = route;
-    if (route == ROUTE_ETCD_RESTART)
-        return ERR_NONE;
-    if (error != ERR_NONE)
-        return error;
-    if (route == ROUTE_LISTING)
-        return listing_parse_query(&client->listing, http->query)
-                   ? ERR_NONE
-                   : ERR_BAD_LISTING;
-    if (route == ROUTE_PAGE && page_find(http->path) == NULL)
-        return ERR_UNKNOWN_PATH;
-    if (!route_accepts_query(route, http))
-        return ERR_BAD_QUERY;
-    if (route == ROUTE_PAGE)
-        return ERR_NONE;
-
-    if (!percent_decode(&client->key, route_argument(route, http->path),
-                        URL_PATH))
+    if (http->method == HTTP_UNKNOWN)
+        return ERR_UNKNOWN_METHOD;
+    if (http->method == HTTP_OPTIONS || http->method == HTTP_UNSUPPORTED) {
+        buf_printf(&client->response_headers, "Allow: GET, HEAD, %sOPTIONS\r\n",
+                   client->route == ROUTE_KEY ? "PUT, POST, DELETE, " : "");
+        return http->method == HTTP_OPTIONS ? ERR_NONE : ERR_UNSUPPORTED_METHOD;
+    }
+    if (is_write && http->origin.data != NULL &&
+        !origin_is_allowed(http->origin))
+        return ERR_FORBIDDEN_ORIGIN;
+    if (!is_url_valid)
         return ERR_BAD_KEY;
-    if (route == ROUTE_DECOMMISSION)
-        return ERR_NONE;
-    if (client->key.len == 0 || client->key.len > KEY_MAX)
-        return ERR_BAD_KEY;
-    return route_check_headers(http);
+    if (client->route == ROUTE_KEY)
+        return route_check_key_request(http, client->key.len);
+    if (client->route == ROUTE_DECOMMISSION ||
+        client->route == ROUTE_ETCD_RESTART)
+        return admin_check_secret(http->authorization);
+    if (is_write)
+        return ERR_RESERVED_PATH;
+    if (client->route == ROUTE_REPLICAS)
+        return route_check_key_request(http,
+                                       client->key.len - strlen(REPLICAS_PATH));
+    if (client->route == ROUTE_LISTING &&
+        !listing_parse_query(&client->listing, &client->key, http->query))
+        return ERR_BAD_LISTING;
+    return ERR_NONE;
 }
 
 /* ------------------------------------------------------------------- Clients
@@ -9646,7 +9748,7 @@ static struct slice client_encode_request(const struct conn *conn,
     const struct http *http = &client->http;
 
     if (client->state == CLIENT_LISTING)
-        return buf_slice(&client->listing.prefix);
+        return buf_slice(&client->key);
     if (http_is_read(http))
         return empty_slice;
 
@@ -9660,8 +9762,7 @@ static struct slice client_encode_request(const struct conn *conn,
             (struct slice){buf_slice(&conn->in).data, client->body_bytes};
 
         /* curl -d sends this type whatever the data is, so we ignore it. */
-        if (!slice_equals_nocase(http->content_type,
-                                 "application/x-www-form-urlencoded"))
+        if (!http_has_media_type(http, "application/x-www-form-urlencoded"))
             payload.record.content_type = http->content_type;
     }
     out->len = 0;
@@ -9702,7 +9803,8 @@ static void client_start_key_request(struct conn *conn) {
         .origin = conn};
 
     large_value_prepare_request(client, &request);
-    if (slice_equals(client->http.query, "stale"))
+    if (request.kind == REQUEST_READ &&
+        query_has_flag(client->http.query, "stale"))
         read_stale(&request);
     else
         request_start(&request);
@@ -9711,15 +9813,11 @@ static void client_start_key_request(struct conn *conn) {
 /* ---- Listings. "Request processing" explains the cursor and the extra
  * line. */
 
-static void listing_start(struct client *client) {
-    client->state = CLIENT_LISTING;
-    client->listing.lines_wanted = client->listing.limit + 1;
-    client->listing.started_at = node->now;
-}
-
-static void listing_add_result(struct listing *listing,
+static void listing_add_result(struct client *client,
                                const struct result *result) {
-    buf_add_slice(&listing->page, result->body);
+    struct listing *listing = &client->listing;
+
+    buf_add_slice(&client->response_body, result->body);
     for (size_t i = 0; i < result->body.len; i++)
         if (result->body.data[i] == '\n')
             listing->lines_wanted--;
@@ -9728,114 +9826,114 @@ static void listing_add_result(struct listing *listing,
         listing->lines_wanted = 0; /* That was the last partition. */
 }
 
-static bool listing_page_is_complete(const struct listing *listing) {
-    if (listing->lines_wanted == 0 || listing->page.len >= LIST_PAGE_BYTES)
-        return true;
+/* Request more keys, or respond if the page is complete. */
+static void listing_step(struct conn *conn) {
+    struct client *client = &conn->client;
+    const struct listing *listing = &client->listing;
+    bool is_full = listing->lines_wanted == 0 ||
+                   client->response_body.len >= LIST_PAGE_BYTES;
 
     /* We cannot stop early without a cursor, since a page that has no link to
      * the next one means that the listing is complete. */
-    return listing->cursor != 0 &&
-           node->now > listing->started_at + LIST_PAGE_MS;
-}
+    bool is_overdue =
+        listing->cursor != 0 && node->now > listing->started_at + LIST_PAGE_MS;
 
-static void listing_respond(struct conn *conn) {
-    struct listing *listing = &conn->client.listing;
+    if (!is_full && !is_overdue) {
+        struct request request = {.kind = REQUEST_LIST,
+                                  .partition_id = ring_partition(
+                                      listing->cursor, node->partition_count),
+                                  .list_cursor = listing->cursor,
+                                  .list_lines = listing->lines_wanted,
+                                  .is_bulk = true,
+                                  .origin = conn};
 
-    response_begin(conn, 200);
-    if (listing->cursor != 0) {
-        if (listing->lines_wanted == 0)
-            listing->page.len -= strlen("\n"); /* Remove the extra line. */
-        buf_add_text(&conn->out, "\r\nLink: </?list&prefix=");
-        percent_encode(&conn->out, buf_slice(&listing->prefix));
-        buf_printf(&conn->out,
-                   "&limit=%" PRIu64 "&cursor=%016" PRIx64 ">; rel=\"next\"",
-                   listing->limit, listing->cursor);
-    }
-    response_finish(conn, 200, "text/plain; charset=utf-8",
-                    buf_slice(&listing->page));
-}
-
-/* Request more keys, or respond if the page is complete. */
-static void listing_step(struct conn *conn) {
-    const struct listing *listing = &conn->client.listing;
-
-    if (listing_page_is_complete(listing)) {
-        listing_respond(conn);
+        request_start(&request);
         return;
     }
-    struct request request = {
-        .kind = REQUEST_LIST,
-        .partition_id = ring_partition(listing->cursor, node->partition_count),
-        .list_cursor = listing->cursor,
-        .list_lines = listing->lines_wanted,
-        .is_bulk = true,
-        .origin = conn};
-    request_start(&request);
+    if (listing->cursor != 0) {
+        struct buf *headers = &client->response_headers;
+
+        if (listing->lines_wanted == 0)
+            client->response_body.len--; /* Remove the extra, empty line. */
+        buf_add_text(headers, "Link: </?list&prefix=");
+        percent_encode(headers, buf_slice(&client->key));
+        buf_printf(headers,
+                   "&limit=%" PRIu64 "&cursor=%016" PRIx64
+                   ">; rel=\"next\"\r\n",
+                   listing->limit, listing->cursor);
+    }
+    respond(conn, 200, "text/plain; charset=utf-8");
 }
 
 /* ---- Handling results. */
 
-/* Send the headers for a value, and then the requested range of it. For a large
- * value, this only starts the download. */
-static void respond_range(struct conn *conn, unsigned status,
-                          const struct record *record,
-                          struct byte_range range) {
-    struct client *client = &conn->client;
-    struct slice content_type = record->content_type;
-    bool has_body = status != 304 && client->http.method != HTTP_HEAD;
+/* Return the status for a read of a value that has this version and size, and
+ * select the bytes to send (RFC 9110, section 13.2.2). */
+static unsigned value_select(struct client *client, uint64_t version,
+                             uint64_t size) {
+    const struct http *http = &client->http;
 
-    if (content_type.len == 0)
-        content_type = slice_of("application/octet-stream");
-    buf_add_text(&conn->out, "\r\nAccept-Ranges: bytes");
-    response_add_etag(conn, record->version);
-    response_end_headers(conn, status, content_type, range.end - range.start);
-    client->value_offset = range.start;
-    client->value_end = range.end;
-    if (!has_body || range.start == range.end) {
-        client_end_request(conn);
-    } else if (record->kind == RECORD_MANIFEST) {
-        client->state = CLIENT_DOWNLOAD;
-        client->upload_id = manifest_decode(record).upload_id;
-    } else {
-        response_send_value_part(conn, record->value);
-    }
+    client->value_end = size;
+    if (http->if_match.data != NULL &&
+        !etag_list_matches(http->if_match, version, ETAG_STRONG))
+        return 412;
+    if (etag_list_matches(http->if_none_match, version, ETAG_WEAK))
+        return 304;
+
+    /* If-Range names the value that the client has a part of. If that is not
+     * this value, the client needs all of it. A date, a weak ETag and "*" never
+     * match. */
+    bool is_same_value =
+        http->if_range.len == ETAG_LENGTH &&
+        etag_list_matches(http->if_range, version, ETAG_STRONG);
+    if (http->if_range.data != NULL && !is_same_value)
+        return 200;
+    if (http->method == HTTP_HEAD || size == 0 ||
+        !http_parse_range(http->range, size, &client->value_offset,
+                          &client->value_end))
+        return 200;
+    return client->value_offset < size ? 206 : 416;
 }
 
-/* Respond to a GET or HEAD of a key that exists, given its verified record. */
+/* Respond to a GET or HEAD of a key that exists, given its verified record. For
+ * a large value, this only starts the download. */
 static void respond_value(struct conn *conn, struct slice encoded) {
-    const struct http *http = &conn->client.http;
+    struct client *client = &conn->client;
+    struct buf *headers = &client->response_headers;
     struct record record;
 
     if (!record_decode_prefix(encoded, &record))
         panic("a verified record is invalid");
     bool is_large = record.kind == RECORD_MANIFEST;
     uint64_t size = is_large ? manifest_decode(&record).size : record.value.len;
-    struct byte_range range = {0, size};
-    unsigned status = 200;
+    unsigned status = value_select(client, record.version, size);
 
-    /* We do not evaluate If-Range, and send the whole value to be safe. */
-    bool wants_range = http->method == HTTP_GET && http->range.data != NULL &&
-                       http->if_range.data == NULL;
-
-    if (http->if_match.data != NULL &&
-        !etag_list_matches(http->if_match, record.version, ETAG_STRONG)) {
+    if (status == 412) {
         respond_error(conn, ERR_PRECONDITION_FAILED, "");
         return;
     }
-    if (etag_list_matches(http->if_none_match, record.version, ETAG_WEAK))
-        status = 304;
-    else if (wants_range && http_parse_range(http->range, size, &range))
-        status = 206;
-    if (status == 206 && range.start >= size) {
+    if (status == 416) {
+        buf_printf(headers, "Content-Range: bytes */%" PRIu64 "\r\n", size);
         respond_size_error(conn, ERR_RANGE_NOT_SATISFIABLE, size);
         return;
     }
-    response_begin(conn, status);
     if (status == 206)
-        buf_printf(&conn->out,
-                   "\r\nContent-Range: bytes %" PRIu64 "-%" PRIu64 "/%" PRIu64,
-                   range.start, range.end - 1, size);
-    respond_range(conn, status, &record, range);
+        buf_printf(headers,
+                   "Content-Range: bytes %" PRIu64 "-%" PRIu64 "/%" PRIu64
+                   "\r\n",
+                   client->value_offset, client->value_end - 1, size);
+    buf_add_text(headers, "Accept-Ranges: bytes\r\n");
+    response_add_etag(headers, record.version);
+    response_send_headers(conn, status, record.content_type,
+                          client->value_end - client->value_offset);
+    if (status == 304 || client->http.method == HTTP_HEAD) {
+        client_end_request(conn);
+    } else if (is_large) {
+        client->state = CLIENT_DOWNLOAD;
+        client->upload_id = manifest_decode(&record).upload_id;
+    } else {
+        response_send_value_part(conn, record.value);
+    }
 }
 
 /* Take the result of a client's request, and either respond or carry on. */
@@ -9848,66 +9946,38 @@ static void client_handle_result(struct conn *conn,
     if (client->state == CLIENT_DOWNLOAD) {
         download_handle_chunk(conn, result);
     } else if (result_is_error(result)) {
-        response_begin(conn, result->status);
-        response_finish_error(conn, result->status, result->body);
+        respond_message(conn, result->status, result->body);
     } else if (client->state == CLIENT_LISTING) {
-        listing_add_result(&client->listing, result);
+        listing_add_result(client, result);
     } else if (client_is_at_chunk(client)) {
         upload_handle_chunk_stored(conn);
     } else if (http_is_read(&client->http) && result->status == 200) {
         respond_value(conn, result->body);
     } else {
-        response_begin(conn, result->status);
         if (http_has_value(&client->http))
-            response_add_etag(conn, result->version);
-        response_finish(conn, result->status, "text/plain", empty_slice);
+            response_add_etag(&client->response_headers, result->version);
+        respond(conn, result->status, "");
     }
 }
 
 /* ---- Executing an HTTP request. */
 
-static void respond_page(struct conn *conn, const struct page *page) {
-    struct buf body = {0};
-
-    page->render(&body);
-    response_begin(conn, 200);
-    response_finish(conn, 200, page->content_type, buf_slice(&body));
-    buf_free(&body);
-}
-
-static void respond_replicas(struct conn *conn) {
-    struct buf body = {0};
-
-    render_replicas(&body, buf_slice(&conn->client.key));
-    response_begin(conn, 200);
-    response_finish(conn, 200, "application/json", buf_slice(&body));
-    buf_free(&body);
-}
-
-static void respond_admin(struct conn *conn) {
-    const struct http *http = &conn->client.http;
-    struct slice name = buf_slice(&conn->client.key);
-    enum error error = ERR_BAD_SECRET;
-
-    if (admin_is_authorized(http))
-        error =
-            conn->client.route == ROUTE_ETCD_RESTART
-                ? etcd_force_restart(&node->etcd)
-                : admin_decommission(name, slice_equals(http->query, "force"));
-    if (error != ERR_NONE) {
+/* Respond to an administrative request, which takes effect in the
+ * background. */
+static void respond_admin(struct conn *conn, enum error error) {
+    if (error == ERR_NONE)
+        respond(conn, 202, "");
+    else
         respond_error(conn, error, "");
-        return;
-    }
-    response_begin(conn, 202);
-    response_finish(conn, 202, "text/plain", empty_slice);
 }
 
 /* Execute a request whose body, or the next chunk of whose body, has
  * arrived. */
 static void client_execute(struct conn *conn) {
     struct client *client = &conn->client;
+    struct slice key = buf_slice(&client->key);
     const struct page *page =
-        client->route == ROUTE_PAGE ? page_find(client->http.path) : NULL;
+        client->route == ROUTE_PAGE ? page_find(key) : NULL;
     enum requirement requirement =
         page != NULL ? page->requirement : NEEDS_MEMBERSHIP;
     char detail[DETAIL_TEXT_MAX];
@@ -9915,7 +9985,6 @@ static void client_execute(struct conn *conn) {
     /* Without etcd, a node that has restarted cannot become a member. */
     if (client->route == ROUTE_ETCD_RESTART && node->view != NULL)
         requirement = NEEDS_NOTHING;
-    detail[0] = '\0';
     enum error error = node_check_requirement(requirement, detail);
 
     /* We ignore a small body that has no purpose, but will not read a large
@@ -9931,57 +10000,51 @@ static void client_execute(struct conn *conn) {
         client_start_key_request(conn);
         break;
     case ROUTE_LISTING:
-        listing_start(client);
+        client->state = CLIENT_LISTING;
+        client->listing.lines_wanted = client->listing.limit + 1;
+        client->listing.started_at = node->now;
         break;
     case ROUTE_PAGE:
-        respond_page(conn, page);
+        page->render(&client->response_body);
+        respond(conn, 200, page->content_type);
         break;
     case ROUTE_REPLICAS:
-        respond_replicas(conn);
+        render_replicas(&client->response_body,
+                        slice_skip(key, strlen(REPLICAS_PATH)));
+        respond(conn, 200, "application/json");
         break;
     case ROUTE_DECOMMISSION:
+        respond_admin(conn, admin_decommission(
+                                slice_skip(key, strlen(DECOMMISSION_PATH)),
+                                query_has_flag(client->http.query, "force")));
+        break;
     case ROUTE_ETCD_RESTART:
-        respond_admin(conn);
+        respond_admin(conn, etcd_force_restart(&node->etcd));
         break;
     }
 }
 
 /* ---- Reading an HTTP request. */
 
+/* Return true if we need more of the body before we can execute anything. */
+static bool client_needs_body(const struct client *client) {
+    return !client->is_body_complete && client->body_bytes < CHUNK_SIZE;
+}
+
 /* Move body bytes from `raw` to the end of the decoded part of the body, which
- * is at the front of the same buffer. Return false if there are none. */
-static bool body_take_data(struct conn *conn, struct slice *raw) {
+ * is at the front of the same buffer. */
+static void body_take_data(struct conn *conn, struct slice *raw) {
     struct client *client = &conn->client;
     size_t space = CHUNK_SIZE - client->body_bytes;
     size_t len = (size_t)min(min(raw->len, client->expected_bytes), space);
-
-    if (len == 0)
-        return false;
     uint8_t *body_end = conn->in.data + conn->in.consumed + client->body_bytes;
-    if (body_end != raw->data)
-        memmove(body_end, raw->data, len);
+
+    memmove(body_end, raw->data, len);
     *raw = slice_skip(*raw, len);
     client->body_bytes += len;
     client->expected_bytes -= len;
     client->is_body_complete =
         client->expected_bytes == 0 && !client->http.is_chunked;
-    return true;
-}
-
-/* Consume the header of the next HTTP chunk from `raw`, if it has arrived. */
-static enum parse_result body_take_http_chunk_header(struct client *client,
-                                                     struct slice *raw) {
-    bool is_first = client->value_offset + client->body_bytes == 0;
-    struct slice rest = *raw;
-    uint64_t size;
-    enum parse_result result = http_chunk_parse_header(&rest, is_first, &size);
-
-    if (result == PARSE_COMPLETE) {
-        *raw = rest;
-        client->expected_bytes = size;
-        client->is_body_complete = size == 0;
-    }
-    return result;
 }
 
 /* Decode as much of the body as has arrived, up to CHUNK_SIZE bytes. Decoding
@@ -9990,21 +10053,30 @@ static enum error client_read_body(struct conn *conn) {
     struct client *client = &conn->client;
     struct slice raw = slice_skip(buf_slice(&conn->in), client->body_bytes);
 
-    while (!client->is_body_complete && client->body_bytes < CHUNK_SIZE) {
+    while (client_needs_body(client)) {
         uint64_t received_bytes = client->value_offset + client->body_bytes;
 
         if (client->expected_bytes > node->flags.max_value - received_bytes)
             return ERR_VALUE_TOO_LARGE;
+        if (raw.len == 0)
+            break;
         if (client->expected_bytes > 0) {
-            if (!body_take_data(conn, &raw))
-                break;
+            body_take_data(conn, &raw);
             continue;
         }
-        enum parse_result result = body_take_http_chunk_header(client, &raw);
-        if (result == PARSE_INVALID)
-            return ERR_BAD_HTTP_CHUNK;
-        if (result == PARSE_INCOMPLETE)
+
+        /* The body is chunked, and the next HTTP chunk begins here. */
+        struct slice rest = raw;
+        uint64_t size;
+        enum parse_result result =
+            http_chunk_parse_header(&rest, received_bytes == 0, &size);
+        if (result == PARSE_INCOMPLETE && raw.len <= HEADERS_MAX)
             break;
+        if (result != PARSE_COMPLETE)
+            return ERR_BAD_HTTP_CHUNK;
+        raw = rest;
+        client->expected_bytes = size;
+        client->is_body_complete = size == 0;
     }
 
     /* Close the gap that the framing has left. */
@@ -10016,31 +10088,6 @@ static enum error client_read_body(struct conn *conn) {
     return ERR_NONE;
 }
 
-/* Reject a request because of its headers. We can keep the connection if the
- * whole body has already arrived. */
-static void client_reject(struct conn *conn, enum error error) {
-    struct http *http = &conn->client.http;
-
-    client_read_body(conn);
-
-    /* The client is waiting for 100 Continue, which we will not send. We cannot
-     * know whether it will send the body anyway. */
-    if (http->expects_continue)
-        http->is_keep_alive = false;
-    respond_error(conn, error, "");
-}
-
-/* Send 100 Continue if the client waits for it and we will accept its body. */
-static void client_send_continue(struct conn *conn) {
-    const struct client *client = &conn->client;
-
-    if (!client->http.expects_continue || client->is_body_complete)
-        return;
-    if (buf_pending(&conn->in) == 0 &&
-        client->expected_bytes <= node->flags.max_value)
-        buf_add_text(&conn->out, "HTTP/1.1 100 Continue\r\n\r\n");
-}
-
 /* Parse and validate the next request's headers. Return false if they have not
  * arrived in full. */
 static bool client_read_headers(struct conn *conn) {
@@ -10048,8 +10095,7 @@ static bool client_read_headers(struct conn *conn) {
     size_t len;
 
     /* Some clients send an empty line after a body (RFC 9112, section 2.2). */
-    while (client->scanned_bytes == 0 &&
-           slice_starts_with(buf_slice(&conn->in), "\r\n"))
+    while (slice_starts_with(buf_slice(&conn->in), "\r\n"))
         conn->in.consumed += strlen("\r\n");
     enum error error = http_find_headers_end(buf_slice(&conn->in),
                                              &client->scanned_bytes, &len);
@@ -10070,13 +10116,16 @@ static bool client_read_headers(struct conn *conn) {
         client->expected_bytes == 0 && !client->http.is_chunked;
     if (error == ERR_NONE)
         error = route_request(client);
-    else
-        client->http.is_keep_alive = false;
-
     if (error == ERR_NONE)
-        client_send_continue(conn);
-    else
-        client_reject(conn, error);
+        return true;
+
+    /* We reject the request. We can keep the connection if the whole body has
+     * already arrived. But if the client is waiting for 100 Continue, we cannot
+     * know whether the bytes that follow are the body. */
+    client_read_body(conn);
+    if (client->http.expects_continue)
+        client->http.is_keep_alive = false;
+    respond_error(conn, error, "");
     return true;
 }
 
@@ -10103,11 +10152,18 @@ static bool client_step_body(struct conn *conn) {
         respond_size_error(conn, error, node->flags.max_value);
         return true;
     }
-    if (!client->is_body_complete && client->body_bytes < CHUNK_SIZE)
+    if (client_needs_body(client)) {
+        if (client->http.expects_continue)
+            buf_add_text(&conn->out, "HTTP/1.1 100 Continue\r\n\r\n");
+        client->http.expects_continue = false;
         return false;
-    if (client_hold_during_startup(client))
+    }
+    if (client->http.method == HTTP_OPTIONS)
+        respond(conn, 204, "");
+    else if (client_hold_during_startup(client))
         return false;
-    client_execute(conn);
+    else
+        client_execute(conn);
     client->held_since = 0;
     return true;
 }
@@ -10117,7 +10173,6 @@ static bool client_step_body(struct conn *conn) {
 static bool client_step(struct conn *conn) {
     struct client *client = &conn->client;
     size_t unsent = conn_unsent_bytes(conn);
-    bool has_advanced = true;
 
     client->is_paused =
         client->state == CLIENT_DOWNLOAD ? unsent > 0 : unsent >= OUTPUT_MAX;
@@ -10128,22 +10183,22 @@ static bool client_step(struct conn *conn) {
 
     switch (client->state) {
     case CLIENT_HEADERS:
-        has_advanced = client_read_headers(conn);
-        break;
+        return client_read_headers(conn);
     case CLIENT_BODY:
-        has_advanced = client_step_body(conn);
-        break;
+        return client_step_body(conn);
     case CLIENT_DOWNLOAD:
         client_start_key_request(conn);
         break;
     case CLIENT_LISTING:
         listing_step(conn);
+
+        /* A listing takes one step per iteration, to leave time for other
+         * work. */
+        client->is_paused =
+            client->state == CLIENT_LISTING && !client->has_pending_request;
         break;
     }
-    /* A listing takes one step per iteration, to leave time for other work. */
-    client->is_paused =
-        client->state == CLIENT_LISTING && !client->has_pending_request;
-    return has_advanced && !client->is_paused;
+    return !client->is_paused;
 }
 
 /* --------------------------------------------------------------- Command line
@@ -10205,6 +10260,8 @@ static const struct flag {
      "largest value in bytes; K, M or G may follow"},
     {"secretFile", FLAG_TEXT, FIELD(secret_file), 0, NULL,
      "file with the secret for peers and for administration"},
+    {"allowOrigin", FLAG_TEXT, FIELD(allow_origin), 0, NULL,
+     "ORIGIN,... or *: web pages that may read and write"},
     {"salvage", FLAG_SWITCH, FIELD(salvage), 0, "false",
      "repair the data directory, report the losses and exit"},
     {"dump", FLAG_TEXT, FIELD(dump), 0, NULL,
@@ -11318,8 +11375,8 @@ static void conn_free(struct conn *conn) {
     buf_free(&conn->out);
     buf_free(&conn->client.headers);
     buf_free(&conn->client.key);
-    buf_free(&conn->client.listing.prefix);
-    buf_free(&conn->client.listing.page);
+    buf_free(&conn->client.response_headers);
+    buf_free(&conn->client.response_body);
     free(conn);
 }
 
@@ -11449,7 +11506,7 @@ static size_t client_buffer_bytes(const struct conn *conn) {
     if (conn->kind != CONN_CLIENT || conn->is_dead)
         return 0;
     return conn->in.capacity + conn->out.capacity +
-           conn->client.listing.page.capacity;
+           conn->client.response_body.capacity;
 }
 
 /* Keep the clients' buffers within CLIENT_MEMORY_MAX in total. We disconnect

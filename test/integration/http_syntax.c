@@ -14,15 +14,49 @@ static void test_unknown_method_is_501(void **state) {
 }
 
 static void test_unsupported_method_is_405(void **state) {
-    const char *allow = "Allow: GET, HEAD, PUT, POST, DELETE";
+    const char *allow = "Allow: GET, HEAD, PUT, POST, DELETE, OPTIONS";
 
     (void)state;
     CHECK_EXCHANGE("PATCH /{key}", .content = "1", .status = 405,
                    .header = allow);
-    CHECK_EXCHANGE("OPTIONS /{key}", .status = 405, .header = allow);
-    CHECK_EXCHANGE("OPTIONS *", .status = 405, .or_status = 400);
+
     CHECK_EXCHANGE("TRACE /{key}", "Cookie: a\r\n", .status = 405,
                    .no_header = "Cookie");
+}
+
+static void test_options_works_on_any_path(void **state) {
+    (void)state;
+    CHECK_PIPELINE({
+        {"OPTIONS /{key}", .status = 204,
+         .header = "Allow: GET, HEAD, PUT, POST, DELETE, OPTIONS"},
+        {"OPTIONS /_ready", .status = 204,
+         .header = "Allow: GET, HEAD, OPTIONS"},
+        {"OPTIONS /?a", .status = 204},
+        {"OPTIONS /%zz", .content = "1", .status = 204},
+    });
+
+    /* This is the default health check of haproxy. */
+    CHECK_EXCHANGE(.raw = "OPTIONS / HTTP/1.0\r\n\r\n", .status = 204,
+                   .closes = true);
+}
+
+static void check_status_line(const struct client *c, const char *line) {
+    check(text_has_prefix(c->headers, line), "got:\n%s", c->headers);
+}
+
+static void test_status_line_has_reason_phrase(void **state) {
+    struct client c = client_make(shared_node->port);
+
+    (void)state;
+    expect_get(&c, "/reason", 404);
+    check_status_line(&c, "HTTP/1.1 404 Not Found\r\n");
+    expect_put(&c, "/reason", "1", 201);
+    check_status_line(&c, "HTTP/1.1 201 Created\r\n");
+    expect_get(&c, "/reason", 200);
+    check_status_line(&c, "HTTP/1.1 200 OK\r\n");
+    expect_status(&c, "GET", "/reason", "If-None-Match: *\r\n", NULL, 304);
+    check_status_line(&c, "HTTP/1.1 304 Not Modified\r\n");
+    client_free(&c);
 }
 
 static void test_malformed_method_is_rejected(void **state) {
@@ -58,6 +92,7 @@ static void test_malformed_target_is_rejected(void **state) {
     check_malformed("GET ?list" VERSION_AND_HOST "\r\n");
     check_malformed("GET /a b" VERSION_AND_HOST "\r\n");
     check_malformed("GET /{key}#a" VERSION_AND_HOST "\r\n");
+    check_malformed("GET /{key}\ta" VERSION_AND_HOST "\r\n");
     check_malformed("GET /{key}{nul}" VERSION_AND_HOST "\r\n");
     check_malformed("GET /{key}\x01" VERSION_AND_HOST "\r\n");
     check_malformed("GET /{key}\x7f" VERSION_AND_HOST "\r\n");
@@ -214,6 +249,8 @@ int main(void) {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(test_unknown_method_is_501),
         cmocka_unit_test(test_unsupported_method_is_405),
+        cmocka_unit_test(test_options_works_on_any_path),
+        cmocka_unit_test(test_status_line_has_reason_phrase),
         cmocka_unit_test(test_malformed_method_is_rejected),
         cmocka_unit_test(test_other_protocols_are_rejected),
         cmocka_unit_test(test_malformed_version_is_rejected),

@@ -20,12 +20,14 @@ static void check_listed(const char *listing, const char *key,
 /* ---- Encoding, prefixes and limits */
 
 /* Keys as a listing must print them, so that each line can be appended to
- * "http://host/". That includes encoding a leading underscore. */
+ * "http://host/". */
 static const char *const unusual_keys[] = {
-    "ls/plain", "ls/a%20b",  "ls/%00",    "ls/%FF%FE",  "ls/100%25",
-    "ls/%3F",   "ls/%23x",   "ls/%2B",    "ls/~-._",    "ls//double",
-    "ls/end/",  "ls/%0A%0D", "ls/%22%3C", "ls/%5B%5D",  "ls/%C3%A9",
-    "ls/_in",   "%5Fls/in",  "%5F",       "%5F_health",
+    "ls/plain",    "ls/a%20b",      "ls/%00",      "ls/%FF%FE", "ls/100%25",
+    "ls/%3F",      "ls/%23x",       "ls/%2B",      "ls/~-._",   "ls//double",
+    "ls/end%2F",   "ls/%0A%0D",     "ls/%22%3C",   "ls/%5B%5D", "ls/%C3%A9",
+    "ls/_in",      "_ls/in",        "_",           "__health",  "%2Fls/conf",
+    "x%2F..%2Fy",  "x%2F.",         "x/.a/b./...", "?key=.",    "?key=..",
+    "?key=_ready", "?key=_nodes/a",
 };
 
 static void put_unusual_keys(void) {
@@ -76,13 +78,23 @@ static void test_prefix_is_percent_decoded(void **state) {
     free(listing);
 }
 
+static void test_prefix_may_be_unencoded_utf8(void **state) {
+    size_t pages;
+
+    (void)state;
+    put_unusual_keys();
+    char *listing = list_keys("=&prefix=ls/\xc3\xa9", &pages);
+    check(strcmp(listing, "ls/%C3%A9\n") == 0, "got:\n%s", listing);
+    free(listing);
+}
+
 static void test_prefix_matches_only_the_start_of_a_key(void **state) {
     size_t pages;
 
     (void)state;
     put_unusual_keys();
     char *listing = list_keys("&prefix=_&limit=2", &pages);
-    check_listed(listing, "%5F", 1);
+    check_listed(listing, "_", 1);
     check_listed(listing, "ls/_in", 0);
     free(listing);
 }
@@ -243,6 +255,7 @@ int main(void) {
         cmocka_unit_test(test_listed_keys_are_valid_paths),
         cmocka_unit_test(test_limit_bounds_the_page_size),
         cmocka_unit_test(test_prefix_is_percent_decoded),
+        cmocka_unit_test(test_prefix_may_be_unencoded_utf8),
         cmocka_unit_test(test_prefix_matches_only_the_start_of_a_key),
         cmocka_unit_test(test_encoded_prefix_may_be_longer_than_a_key),
         cmocka_unit_test(test_listing_without_matches_is_empty),

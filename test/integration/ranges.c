@@ -60,12 +60,13 @@ static void test_range_outside_value_is_416(void **state) {
     });
 }
 
-static void test_range_of_empty_value_is_416(void **state) {
+static void test_range_of_empty_value_is_ignored(void **state) {
     (void)state;
     CHECK_PIPELINE({
         {"PUT /{key}", .status = 201},
-        {"GET /{key}", RANGE("0-"), .status = 416,
-         .header = "Content-Range: bytes */0"},
+        {"GET /{key}", RANGE("0-"), .status = 200, .body = "",
+         .no_header = "Content-Range"},
+        {"GET /{key}", RANGE("-0"), .status = 200, .body = ""},
     });
 }
 
@@ -123,6 +124,33 @@ static void test_if_none_match_takes_precedence_over_range(void **state) {
         PUT_DIGITS,
         {"GET /{key}", RANGE("0-1") "If-None-Match: *\r\n", .status = 304},
     });
+}
+
+static void expect_if_range(struct client *c, const char *prefix,
+                            const char *validator, int status) {
+    char headers[MAX_HEADER_VALUE];
+
+    snprintf(headers, sizeof headers, RANGE("7-") "If-Range: %s%s\r\n", prefix,
+             validator);
+    expect_status(c, "GET", "/if-range", headers, NULL, status);
+    check(strcmp(c->body, status == 206 ? "789" : DIGITS) == 0, "got %s",
+          c->body);
+}
+
+static void test_if_range_needs_the_current_strong_etag(void **state) {
+    struct client c = client_make(shared_node->port);
+    char etag[MAX_ETAG];
+
+    (void)state;
+    expect_put(&c, "/if-range", DIGITS, 201);
+    response_etag(&c, etag);
+    expect_if_range(&c, "", etag, 206);
+    expect_if_range(&c, "W/", etag, 200);
+    expect_if_range(&c, "", "*", 200);
+    expect_if_range(&c, "", "Thu, 01 Jan 2099 00:00:00 GMT", 200);
+    expect_put(&c, "/if-range", DIGITS, 204);
+    expect_if_range(&c, "", etag, 200);
+    client_free(&c);
 }
 
 static void test_outdated_if_range_returns_whole_value(void **state) {
@@ -203,13 +231,14 @@ int main(void) {
         cmocka_unit_test(test_range_stops_at_end_of_value),
         cmocka_unit_test(test_suffix_range_returns_last_bytes),
         cmocka_unit_test(test_range_outside_value_is_416),
-        cmocka_unit_test(test_range_of_empty_value_is_416),
+        cmocka_unit_test(test_range_of_empty_value_is_ignored),
         cmocka_unit_test(test_range_of_missing_key_is_404),
         cmocka_unit_test(test_huge_offsets_do_not_overflow),
         cmocka_unit_test(test_multiple_ranges_return_whole_value),
         cmocka_unit_test(test_malformed_range_is_ignored),
         cmocka_unit_test(test_head_ignores_range),
         cmocka_unit_test(test_if_none_match_takes_precedence_over_range),
+        cmocka_unit_test(test_if_range_needs_the_current_strong_etag),
         cmocka_unit_test(test_outdated_if_range_returns_whole_value),
         cmocka_unit_test(test_partial_put_is_rejected),
         cmocka_unit_test(test_random_ranges_return_the_right_bytes),

@@ -46,7 +46,7 @@ static void test_health_supports_get_and_head(void **state) {
     (void)state;
     CHECK_PIPELINE({
         {"GET /_health", .status = 200},
-        {"HEAD /_health", .status = 200},
+        {"HEAD /_health?v=3", .status = 200},
     });
 }
 
@@ -69,7 +69,7 @@ static void test_cluster_status_describes_the_node(void **state) {
         &c, "\"host\":\"127.0.0.1:%d\",\"peer\":\"127.0.0.1:", c.port);
     check_body_contains(&c, "\"zone\":\"");
     check_body_contains(&c, "\"status\":\"Ready\",\"alive\":true,"
-                            "\"health\":\"good\","
+                            "\"health\":\"good\",\"etcd\":false,"
                             "\"partitions\":16,\"leads\":16,");
     check_body_contains(&c, ",\"keys\":");
     check_body_contains(&c, ",\"bytes\":");
@@ -141,16 +141,14 @@ static void test_writing_to_a_system_route_is_403(void **state) {
 
 static void test_unsupported_method_is_405(void **state) {
     (void)state;
-    CHECK_EXCHANGE("OPTIONS /_health", .status = 405,
-                   .header = "Allow: GET, HEAD");
-    CHECK_EXCHANGE("PUT /", .content = "1", .status = 405,
-                   .header = "Allow: GET, HEAD");
+    CHECK_EXCHANGE("PATCH /_health", .status = 405,
+                   .header = "Allow: GET, HEAD, OPTIONS");
 }
 
 static void test_invalid_target_is_rejected(void **state) {
     (void)state;
     CHECK_EXCHANGE("GET /?a", .status = 400);
-    CHECK_EXCHANGE("GET /_health?a", .status = 400);
+    CHECK_EXCHANGE("GET /_nodes/", .status = 400);
     CHECK_EXCHANGE("GET /_nodes/%zz", .status = 400);
 }
 

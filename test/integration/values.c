@@ -76,8 +76,6 @@ static void test_stale_read_returns_local_value(void **state) {
 
 /* ---- Content types */
 
-#define DEFAULT_TYPE "Content-Type: application/octet-stream"
-
 static void test_content_type_is_stored(void **state) {
     (void)state;
     CHECK_PIPELINE({
@@ -93,7 +91,7 @@ static void test_write_without_content_type_resets_it(void **state) {
     CHECK_PIPELINE({
         {"PUT /{key}", "Content-Type: a/b\r\n", .content = "1", .status = 201},
         {"PUT /{key}", .content = "1", .status = 204},
-        {"HEAD /{key}", .status = 200, .header = DEFAULT_TYPE},
+        {"HEAD /{key}", .status = 200, .no_header = "Content-Type"},
     });
 }
 
@@ -103,7 +101,22 @@ static void test_form_content_type_is_ignored(void **state) {
     CHECK_PIPELINE({
         {"PUT /{key}", "Content-Type: application/x-www-form-urlencoded\r\n",
          .content = "1", .status = 201},
-        {"HEAD /{key}", .status = 200, .header = DEFAULT_TYPE},
+        {"HEAD /{key}", .status = 200, .no_header = "Content-Type"},
+        {"PUT /{key}",
+         "Content-Type: application/x-www-form-urlencoded; a=b\r\n",
+         .content = "1", .status = 204},
+        {"HEAD /{key}", .status = 200, .no_header = "Content-Type"},
+    });
+}
+
+/* The body would have the form's boundaries around the file. */
+static void test_multipart_form_is_rejected(void **state) {
+    (void)state;
+    CHECK_PIPELINE({
+        {"POST /{key}",
+         "Content-Type: Multipart/Form-Data ; boundary={127*b}\r\n",
+         .content = "1", .status = 415},
+        {"GET /{key}", .status = 404},
     });
 }
 
@@ -199,6 +212,7 @@ int main(void) {
         cmocka_unit_test(test_content_type_is_stored),
         cmocka_unit_test(test_write_without_content_type_resets_it),
         cmocka_unit_test(test_form_content_type_is_ignored),
+        cmocka_unit_test(test_multipart_form_is_rejected),
         cmocka_unit_test(test_content_type_is_limited_to_127_bytes),
         cmocka_unit_test(test_content_encoding_is_rejected),
         cmocka_unit_test(test_value_of_max_size_is_stored),

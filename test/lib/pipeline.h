@@ -219,8 +219,8 @@ static inline void delivery_check_conventions(const struct delivery *d,
 
     check_delivery(d, response_has_header(c, "Content-Length") == needs_length,
                    "Content-Length is missing or not allowed");
-    check_delivery(d, response_has_header(c, "Allow") == needs_allow,
-                   "Allow is missing or not allowed");
+    check_delivery(d, !needs_allow || response_has_header(c, "Allow"),
+                   "Allow is missing");
     client_header(c, "Date", date, sizeof date);
     check_delivery(d, strlen(date) == strlen("Thu, 01 Jan 1970 00:00:00 GMT"),
                    "Date is missing or malformed");
