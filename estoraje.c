@@ -5992,70 +5992,31 @@ static void compaction_step(struct compaction *compaction, int max_records) {
 }
 
 /* ------------------------------------------------------------- View summaries
- *
- * Whenever we adopt a view, we log one line that says what has changed and why.
- * A view does not record why it was proposed, so we infer the reasons from what
- * this node knows. Changes are counted, because a single event usually affects
- * hundreds of partitions.
+ * Whenever we adopt a view, we log one line that says what has changed. A
+ * single event usually affects hundreds of partitions, so the line gives only
+ * their number. A view does not record why a replica was evicted, so the reason
+ * is based on this node's own verdict on that replica's health.
  */
 
-enum view_change {
-    CHANGE_PROMOTED,
-    CHANGE_EVICTED_UNREACHABLE,
-    CHANGE_EVICTED_SLOW,
-    CHANGE_EVICTED_FAILED,
-    CHANGE_DROPPED,
-    CHANGE_LEADS_AFTER_FAILURE,
-    CHANGE_LEADS_AFTER_TRANSFER,
-    CHANGE_LEADS_AS_PREFERRED,
-    CHANGE_KINDS
-};
+static const char *const eviction_reasons[] = {
+    [HEALTH_FAILED] = " (unreachable)",
+    [HEALTH_SLOW] = " (slow)",
+    [HEALTH_GOOD] = " (failed or stalled)"};
 
-static const struct {
-    const char *action, *reason;
-} view_change_table[] = {
-    [CHANGE_PROMOTED] = {"promoted in", "caught up"},
-    [CHANGE_EVICTED_UNREACHABLE] = {"evicted from", "unreachable"},
-    [CHANGE_EVICTED_SLOW] = {"evicted from", "slow"},
-    [CHANGE_EVICTED_FAILED] = {"evicted from", "failed or stalled"},
-    [CHANGE_DROPPED] = {"removed from", "assigned elsewhere"},
-    [CHANGE_LEADS_AFTER_FAILURE] = {"takes over", "failover"},
-    [CHANGE_LEADS_AFTER_TRANSFER] = {"takes over", "leadership transfer"},
-    [CHANGE_LEADS_AS_PREFERRED] = {"takes over", "preferred leader"},
-};
-
-static enum view_change removal_reason(unsigned partition_id, unsigned slot) {
-    if (peer_is_unreachable(slot))
-        return CHANGE_EVICTED_UNREACHABLE;
-    if (!ring_assigns(partition_id, slot))
-        return CHANGE_DROPPED;
-    return node_health(slot) == HEALTH_SLOW ? CHANGE_EVICTED_SLOW
-                                            : CHANGE_EVICTED_FAILED;
+/* Append a phrase such as "; b evicted from 3 partitions (slow)", unless the
+ * count is 0. */
+static void view_describe_count(struct buf *out, unsigned slot,
+                                const char *action, unsigned count,
+                                const char *reason) {
+    if (count > 0)
+        buf_printf(out, "; %s %s %u partition%s%s", member_name(slot), action,
+                   count, count == 1 ? "" : "s", reason);
 }
 
-static enum view_change leader_change_reason(unsigned partition_id,
-                                             unsigned old_leader) {
-    const struct replica_set *set = &node->view->replica_sets[partition_id];
-    bool was_evicted = !replica_set_contains(set, old_leader) &&
-                       ring_assigns(partition_id, old_leader);
-
-    if (was_evicted || peer_is_unreachable(old_leader))
-        return CHANGE_LEADS_AFTER_FAILURE;
-    if (ring_rank(partition_id, set->slots[0]) <
-        ring_rank(partition_id, old_leader))
-        return CHANGE_LEADS_AS_PREFERRED;
-
-    /* The old leader is stopping, or its log was behind (rule 1). */
-    return CHANGE_LEADS_AFTER_TRANSFER;
-}
-
-/* Describe how the partitions of one node differ from those in the old view. */
+/* Describe how the partitions of a member differ from those in the old view. */
 static void view_describe_replicas(struct buf *out, const struct view *old,
                                    unsigned slot) {
-    const struct member *member = &node->view->members[slot];
-    const char *name =
-        member_exists(member) ? member->name : old->members[slot].name;
-    unsigned counts[CHANGE_KINDS] = {0};
+    unsigned promoted = 0, evicted = 0, reassigned = 0, taken_over = 0;
 
     for (unsigned i = 0; i < node->partition_count; i++) {
         const struct replica_set *before = &old->replica_sets[i];
@@ -6063,29 +6024,30 @@ static void view_describe_replicas(struct buf *out, const struct view *old,
         bool was_replica = replica_set_contains(before, slot);
         bool is_replica = replica_set_contains(after, slot);
 
-        if (is_replica && !was_replica)
-            counts[CHANGE_PROMOTED]++;
-        if (was_replica && !is_replica)
-            counts[removal_reason(i, slot)]++;
         if (after->slots[0] == slot && before->slots[0] != slot)
-            counts[leader_change_reason(i, before->slots[0])]++;
+            taken_over++;
+        if (is_replica == was_replica)
+            continue;
+        if (is_replica)
+            promoted++;
+        else if (ring_assigns(i, slot) || peer_is_unreachable(slot))
+            evicted++;
+        else
+            reassigned++;
     }
-    for (unsigned kind = 0; kind < CHANGE_KINDS; kind++)
-        if (counts[kind] > 0)
-            buf_printf(out, "; %s %s %u partition%s (%s)", name,
-                       view_change_table[kind].action, counts[kind],
-                       counts[kind] == 1 ? "" : "s",
-                       view_change_table[kind].reason);
+    view_describe_count(out, slot, "promoted in", promoted, " (caught up)");
+    view_describe_count(out, slot, "evicted from", evicted,
+                        eviction_reasons[node_health(slot)]);
+    view_describe_count(out, slot, "removed from", reassigned,
+                        " (assigned elsewhere)");
+    view_describe_count(out, slot, "takes over", taken_over, "");
 }
 
-/* Describe how the member in one slot has changed. */
-static void view_describe_member(struct buf *out, const struct member *before,
-                                 const struct member *after) {
-    static const char *const status_changes[] = {
-        [MEMBER_JOINING] = "is joining",
-        [MEMBER_READY] = "is ready",
-        [MEMBER_LEAVING] = "is being decommissioned",
-        [MEMBER_FORCED] = "is being force-removed"};
+/* Describe how the member in a slot has changed since the old view. */
+static void view_describe_member(struct buf *out, const struct view *old,
+                                 unsigned slot) {
+    const struct member *before = &old->members[slot];
+    const struct member *after = &node->view->members[slot];
     bool is_same_directory = before->directory_id == after->directory_id;
 
     if (member_exists(before) && !is_same_directory)
@@ -6095,27 +6057,19 @@ static void view_describe_member(struct buf *out, const struct member *before,
     if (is_same_directory && before->incarnation != after->incarnation)
         buf_printf(out, "; %s restarted", after->name);
     if (!is_same_directory || before->status != after->status)
-        buf_printf(out, "; %s %s", after->name, status_changes[after->status]);
+        buf_printf(out, "; %s is %s", after->name,
+                   member_status_names[after->status]);
+    view_describe_replicas(out, old, slot);
 }
 
 /* Log one line that compares the current view with `old`, which may be NULL. */
 static void view_announce_changes(const struct view *old) {
-    static const struct member nobody;
     struct buf text = {0};
 
-    for (unsigned slot = 0; slot < NODES_MAX; slot++) {
-        const struct member *before =
-            old != NULL ? &old->members[slot] : &nobody;
-        const struct member *after = &node->view->members[slot];
-
-        view_describe_member(&text, before, after);
-        if (old != NULL && (member_exists(before) || member_exists(after)))
-            view_describe_replicas(&text, old, slot);
-    }
-    if (text.len == 0)
-        buf_printf(&text, "; new epochs with the same replicas");
-    server_log("info", "adopted view %" PRIu64 ": %s", node->view->number,
-               (const char *)text.data + strlen("; "));
+    buf_printf(&text, "adopted view %" PRIu64, node->view->number);
+    for (unsigned slot = 0; old != NULL && slot < NODES_MAX; slot++)
+        view_describe_member(&text, old, slot);
+    server_log("info", "%s", (const char *)text.data);
     buf_free(&text);
 }
 
