@@ -64,7 +64,7 @@
  *   A node joins or returns   plan_join(), handle_fetch(), plan_promotions()
  *   A node is removed         admin_decommission(), plan_members()
  *   etcd moves or is lost     plan_seal(), etcd_force_restart()
- *   A node stops              shutdown_step(), replica_precedes()
+ *   A node stops              shutdown_step(), replica_sort_key()
  *   A record is corrupt       log_mark_corrupt(), local_log_has_failed()
  *   A disk is full            disk_check_space(), partition_find_full_disk()
  */
@@ -6148,32 +6148,22 @@ static bool partition_can_rebalance(const struct partition *partition) {
            node->now > partition->state_since + REBALANCE_DELAY_MS;
 }
 
-/* Return true if commits are waiting for a learner (rule 5). We must then end
- * the epoch even if we cannot promote the learner, because it might otherwise
- * block writes forever. */
-static bool partition_has_caught_up_learner(const struct partition *partition) {
-    const struct leader *leader = &partition->leader;
-
-    for (unsigned i = 0; i < leader->follower_count; i++)
-        if (leader->followers[i].is_learner &&
-            leader->followers[i].is_caught_up)
-            return true;
-    return false;
-}
-
-/* Step 1. Add the learners that have caught up. */
-static void plan_promotions(const struct partition *partition,
+/* Step 1. Add the learners that have caught up. Return true if commits are
+ * waiting for any learner (rule 5). The epoch must then end even if we cannot
+ * promote that learner, which might otherwise block writes forever. */
+static bool plan_promotions(const struct partition *partition,
                             struct replica_set *next) {
-    const struct leader *leader = &partition->leader;
+    bool has_caught_up_learner = false;
 
     /* Rule 9: promote less than a quorum. */
-    unsigned max_count = partition->replicas->count + cluster_quorum() - 1;
+    unsigned max_count = next->count + cluster_quorum() - 1;
 
-    for (unsigned i = 0; i < leader->follower_count; i++) {
-        const struct progress *progress = &leader->followers[i];
+    for (unsigned i = 0; i < partition->leader.follower_count; i++) {
+        const struct progress *progress = &partition->leader.followers[i];
 
         if (!progress->is_learner || !progress->is_caught_up)
             continue;
+        has_caught_up_learner = true;
 
         /* A learner that has disconnected may have restarted and lost
          * records. */
@@ -6183,6 +6173,7 @@ static void plan_promotions(const struct partition *partition,
             next->count < max_count)
             next->slots[next->count++] = (uint8_t)progress->slot;
     }
+    return has_caught_up_learner;
 }
 
 /* Return true if a failed replica is to be evicted without a quorum, because an
@@ -6235,56 +6226,37 @@ static void plan_evictions(struct partition *partition,
            min(candidates.count, cluster_quorum()));
 }
 
-/* Return true if an unreachable replica that we cannot evict should move to the
- * back. The partition then has a live leader, from which a learner can catch up
- * and restore the quorum. Without DEMOTE_DELAY_MS, two nodes that cannot reach
- * each other would demote one another in quick succession. */
-static bool replica_needs_demotion(const struct partition *partition,
-                                   unsigned slot) {
-    return peer_is_unreachable(slot) &&
-           node->now > partition->state_since + DEMOTE_DELAY_MS;
-}
+/* The sort keys of the replicas that should not lead, from best to worst. All
+ * of them are higher than any rank. */
+enum {
+    ORDER_DECLINES_LEADERSHIP = REPLICA_SET_MAX,
+    ORDER_CORRUPT_LOG,
+    ORDER_UNREACHABLE
+};
 
-/* Return true if replica `a` should come before replica `b`. */
-static bool replica_precedes(const struct partition *partition, unsigned a,
-                             unsigned b) {
-    bool demotes_a = replica_needs_demotion(partition, a);
-    bool demotes_b = replica_needs_demotion(partition, b);
-    bool precedes_now = replica_set_rank(partition->replicas, a) <
-                        replica_set_rank(partition->replicas, b);
+/* Return the key by which step 3 sorts a replica. The lowest key leads. */
+static unsigned replica_sort_key(const struct partition *partition,
+                                 unsigned slot) {
+    /* An unreachable replica that we cannot evict goes last. The partition then
+     * has a live leader, from which a learner can restore the quorum. Without
+     * the delay, two nodes that cannot reach each other would demote one
+     * another in quick succession. */
+    if (peer_is_unreachable(slot) &&
+        node->now > partition->state_since + DEMOTE_DELAY_MS)
+        return ORDER_UNREACHABLE;
 
-    /* Unreachable replicas go last. */
-    if (demotes_a != demotes_b)
-        return demotes_b;
-    if (demotes_a)
-        return precedes_now;
+    /* Rule 1: until the partition is stable, the most up-to-date log leads. */
+    if (!partition_can_rebalance(partition))
+        return slot == partition_most_up_to_date_replica(partition) ? 0 : 1;
 
-    /* A stable partition takes the ring's order, except that nodes that decline
-     * leadership go behind the others. This is how a stopping node transfers
-     * its leadership. */
-    if (partition_can_rebalance(partition)) {
-        bool a_declines = node->peers[a].report.declines_leadership;
-        bool b_declines = node->peers[b].report.declines_leadership;
-
-        if (a_declines != b_declines)
-            return b_declines;
-
-        /* A node with one corrupt log declines to lead any partition. If both
-         * nodes decline, we go behind the other one only where our own log is
-         * corrupt. */
-        if (a_declines && partition->log.is_corrupt &&
-            (a == node->my_slot || b == node->my_slot))
-            return b == node->my_slot;
-        if (a_declines)
-            return precedes_now;
-        return ring_rank(partition->id, a) < ring_rank(partition->id, b);
-    }
-
-    /* Otherwise the most up-to-date log leads (rule 1). */
-    unsigned best_slot = partition_most_up_to_date_replica(partition);
-    if (a == best_slot || b == best_slot)
-        return a == best_slot;
-    return precedes_now;
+    /* A node declines leadership if it is stopping or if any of its logs is
+     * corrupt. Such a node is still a better leader than one whose copy of this
+     * very partition is corrupt. */
+    if (slot == node->my_slot && partition->log.is_corrupt)
+        return ORDER_CORRUPT_LOG;
+    if (node->peers[slot].report.declines_leadership)
+        return ORDER_DECLINES_LEADERSHIP;
+    return ring_rank(partition->id, slot);
 }
 
 /* Step 3. This is an insertion sort, so ties keep their order. */
@@ -6292,10 +6264,11 @@ static void plan_order(const struct partition *partition,
                        struct replica_set *next) {
     for (unsigned i = 1; i < next->count; i++) {
         uint8_t slot = next->slots[i];
+        unsigned key = replica_sort_key(partition, slot);
         unsigned rank = i;
 
         while (rank > 0 &&
-               replica_precedes(partition, slot, next->slots[rank - 1])) {
+               replica_sort_key(partition, next->slots[rank - 1]) > key) {
             next->slots[rank] = next->slots[rank - 1];
             rank--;
         }
@@ -6356,10 +6329,9 @@ static void plan_replica_set(struct partition *partition,
     if (node->now < node->untracked_leases_until)
         return;
 
-    bool is_promotion_due = node->now > node->planner.promote_after &&
-                            partition_has_caught_up_learner(partition);
-    if (is_promotion_due)
-        plan_promotions(partition, next);
+    bool has_caught_up_learner = false;
+    if (node->now > node->planner.promote_after)
+        has_caught_up_learner = plan_promotions(partition, next);
     plan_evictions(partition, next);
     if (partition_is_managed_here(partition))
         plan_order(partition, next);
@@ -6371,7 +6343,7 @@ static void plan_replica_set(struct partition *partition,
     bool is_counter_high = partition->log.last_version > version_limit;
     bool has_changed =
         !replica_set_equals(next, current->slots, current->count);
-    if (has_changed || is_promotion_due || is_counter_high)
+    if (has_changed || has_caught_up_learner || is_counter_high)
         next->epoch = node->planner.proposal.number;
 }
 
