@@ -623,12 +623,13 @@ struct endpoint {
     bool is_resolving;
 };
 
-/* What a node says about itself in its heartbeat replies. */
+/* What a node says about itself in its heartbeat replies. The flags have the
+ * type int so that sscanf() can read them. */
 struct node_report {
+    int is_disk_full;
+    int is_sync_overdue;
+    int declines_leadership; /* Other replicas should lead. */
     uint64_t keys, bytes;
-    bool is_disk_full;
-    bool is_sync_overdue;
-    bool declines_leadership;            /* Other replicas should lead. */
     char disk_problem[MESSAGE_TEXT_MAX]; /* Empty if there is none. */
 };
 
@@ -3470,14 +3471,6 @@ enum message_type {
     MESSAGE_RESULT /* The body is a record, a list of keys or an error. */
 };
 
-/* The flags in a heartbeat reply. */
-enum {
-    REPLY_GRANTS_LEASE = 1 << 0,
-    REPLY_DISK_FULL = 1 << 1,
-    REPLY_DECLINES_LEADERSHIP = 1 << 2,
-    REPLY_SYNC_OVERDUE = 1 << 3
-};
-
 /* To build a message, initialize only its type, and then assign the arguments.
  * An initializer for one member of the union might not zero the rest of it. */
 struct message {
@@ -3500,7 +3493,7 @@ struct message {
             uint64_t sent_at, view_number;
         } heartbeat;
         struct {
-            uint64_t heartbeat_sent_at, view_number, flags;
+            uint64_t heartbeat_sent_at, view_number, grants_lease;
         } reply;
 
         struct {
@@ -4235,64 +4228,54 @@ static void report_store(unsigned slot, const struct node_report *report) {
     *stored = *report;
 }
 
-static void report_add_partition(struct node_report *report,
-                                 const struct partition *partition) {
-    const struct log *log = &partition->log;
-
-    report->keys += log->index.count - log->index.chunk_count;
-    report->bytes += log->index.live_bytes;
-    if (log_sync_is_overdue(log))
-        report->is_sync_overdue = true;
-
-    /* A leader cannot send a corrupt log to learners. */
-    if (log->is_corrupt &&
-        replica_set_contains(partition->replicas, node->my_slot))
-        report->declines_leadership = true;
-    if (log->io_error != 0 || log->is_corrupt)
-        snprintf(report->disk_problem, MESSAGE_TEXT_MAX,
-                 "has an error in %s: %s", log->name,
-                 log->io_error != 0 ? strerror(log->io_error)
-                                    : "corrupt record");
-}
-
 /* Recompute this node's report. */
 static void report_refresh(void) {
     struct node_report report = {.is_disk_full = disk_is_full(),
                                  .declines_leadership = node_is_stopping()};
 
-    if (disk_is_full())
+    if (report.is_disk_full)
         strcpy(report.disk_problem, "is full; delete keys or add disk space");
+    for (unsigned i = 0; i < node->partition_count; i++) {
+        const struct partition *partition = &node->partitions[i];
+        const struct log *log = &partition->log;
 
-    for (unsigned i = 0; i < node->partition_count; i++)
-        report_add_partition(&report, &node->partitions[i]);
+        report.keys += log->index.count - log->index.chunk_count;
+        report.bytes += log->index.live_bytes;
+        if (log_sync_is_overdue(log))
+            report.is_sync_overdue = true;
+
+        /* A leader cannot send a corrupt log to learners. */
+        if (log->is_corrupt &&
+            replica_set_contains(partition->replicas, node->my_slot))
+            report.declines_leadership = true;
+        if (log->io_error != 0 || log->is_corrupt)
+            snprintf(report.disk_problem, MESSAGE_TEXT_MAX,
+                     "has an error in %s: %s", log->name,
+                     log->io_error != 0 ? strerror(log->io_error)
+                                        : "corrupt record");
+    }
     report_store(node->my_slot, &report);
 }
 
-/* Add a report to a heartbeat reply, whose body will point into `text`. */
-static void report_encode(const struct node_report *report,
-                          struct message *message, struct buf *text) {
-    if (report->is_disk_full)
-        message->reply.flags |= REPLY_DISK_FULL;
-    if (report->is_sync_overdue)
-        message->reply.flags |= REPLY_SYNC_OVERDUE;
-    if (report->declines_leadership)
-        message->reply.flags |= REPLY_DECLINES_LEADERSHIP;
-    buf_printf(text, "%" PRIu64 " %" PRIu64 " %s%c", report->keys,
-               report->bytes, report->disk_problem, '\0');
-    message->body = buf_slice(text);
+/* Append a report as one string, including its NUL. */
+static void report_format(struct buf *out, const struct node_report *report) {
+    buf_printf(out, "%d %d %d %" PRIu64 " %" PRIu64 " %s%c",
+               report->is_disk_full, report->is_sync_overdue,
+               report->declines_leadership, report->keys, report->bytes,
+               report->disk_problem, '\0');
 }
 
-static struct node_report report_decode(const struct message *message) {
-    struct slice body = message->body;
-    struct node_report report = {
-        .is_disk_full = message->reply.flags & REPLY_DISK_FULL,
-        .is_sync_overdue = message->reply.flags & REPLY_SYNC_OVERDUE,
-        .declines_leadership =
-            message->reply.flags & REPLY_DECLINES_LEADERSHIP};
+/* Parse that string. Any field that is missing or malformed is left empty. */
+static struct node_report report_parse(struct slice body) {
+    struct node_report report = {0};
+    struct slice text;
 
-    if (body.len > 0 && body.data[body.len - 1] == '\0')
-        sscanf((const char *)body.data, "%" SCNu64 "%" SCNu64 " %249[^\n]",
-               &report.keys, &report.bytes, report.disk_problem);
+    if (slice_split(&body, '\0', &text))
+        sscanf((const char *)text.data,
+               "%d %d %d %" SCNu64 " %" SCNu64 " %249[^\n]",
+               &report.is_disk_full, &report.is_sync_overdue,
+               &report.declines_leadership, &report.keys, &report.bytes,
+               report.disk_problem);
     return report;
 }
 
@@ -4345,9 +4328,10 @@ static void handle_heartbeat(struct conn *link, const struct message *message) {
     out.reply.view_number = node->view->number;
     if (is_live_member && has_current_view) {
         node->peers[slot].lease_granted_until = now_ms() + LEASE_GRANT_MS;
-        out.reply.flags |= REPLY_GRANTS_LEASE;
+        out.reply.grants_lease = true;
     }
-    report_encode(&node->peers[node->my_slot].report, &out, &report_text);
+    report_format(&report_text, &node->peers[node->my_slot].report);
+    out.body = buf_slice(&report_text);
     message_send(link, &out);
     buf_free(&report_text);
     peer_exchange_views(link, message->heartbeat.view_number);
@@ -4356,7 +4340,7 @@ static void handle_heartbeat(struct conn *link, const struct message *message) {
 static void handle_heartbeat_reply(struct conn *link,
                                    const struct message *message) {
     struct peer *peer = &node->peers[link->remote.slot];
-    struct node_report report = report_decode(message);
+    struct node_report report = report_parse(message->body);
 
     peer_note_reply(peer);
 
@@ -4364,7 +4348,7 @@ static void handle_heartbeat_reply(struct conn *link,
      * on probation within a second. */
     if (report.is_sync_overdue)
         peer_penalize(peer);
-    if (message->reply.flags & REPLY_GRANTS_LEASE) {
+    if (message->reply.grants_lease) {
         uint64_t expiry = message->reply.heartbeat_sent_at + LEASE_MS;
 
         /* Replies on different links can overtake each other. */
