@@ -121,14 +121,13 @@
 #define ETCD_SERVERS_MAX NODES_MAX
 
 /* Internal limits. */
-#define REPLICA_SET_MAX   16 /* Replicas plus learners of one partition. */
-#define FOLLOWERS_MAX     (REPLICA_SET_MAX - 1)
-#define MESSAGE_TEXT_MAX  400 /* An error message, including its NUL. */
-#define DETAIL_TEXT_MAX   350 /* The variable part of that message. */
-#define MISMATCH_TEXT_MAX 100
-#define STATUS_LIMIT      600        /* Every HTTP status is lower than this. */
-#define READ_SIZE         (64 * KIB) /* One read from a socket or a log. */
-#define OUTPUT_MAX        (256 * KIB) /* The threshold for backpressure. */
+#define REPLICA_SET_MAX  16 /* Replicas plus learners of one partition. */
+#define FOLLOWERS_MAX    (REPLICA_SET_MAX - 1)
+#define MESSAGE_TEXT_MAX 400         /* An error message, including its NUL. */
+#define DETAIL_TEXT_MAX  350         /* The variable part of that message. */
+#define STATUS_LIMIT     600         /* Every HTTP status is lower than this. */
+#define READ_SIZE        (64 * KIB)  /* One read from a socket or a log. */
+#define OUTPUT_MAX       (256 * KIB) /* The threshold for backpressure. */
 
 /* The simulation defines smaller values for these. */
 #ifndef CHUNK_SIZE
@@ -647,7 +646,7 @@ struct peer {
     uint64_t penalty_end_runtime; /* When its penalty will have decayed to 0. */
     bool has_exited;              /* Its port rejects connections. */
     enum health announced_health; /* As of our latest log line about it. */
-    char mismatch[MISMATCH_TEXT_MAX]; /* Why we reject its links, if we do. */
+    const char *mismatch;         /* Why we reject its links, or NULL. */
 
     uint64_t lease_held_until;    /* The lease that it has granted to us. */
     uint64_t lease_granted_until; /* The lease that we have granted to it. */
@@ -4118,7 +4117,7 @@ static void peer_note_reply(struct peer *peer) {
     uint64_t heard_runtime = node->runtime;
 
     peer->has_exited = false;
-    peer->mismatch[0] = '\0';
+    peer->mismatch = NULL;
 
     /* A network can pass small packets and drop large ones. Heartbeats would
      * then work while replication is stuck. So if there is a data link, we use
@@ -4141,69 +4140,59 @@ static bool slot_is_peer(unsigned slot) {
     return slot != node->my_slot && member_exists(&node->view->members[slot]);
 }
 
-static bool peer_has_established_link(unsigned slot) {
+/* A peer's port has rejected our connection. Its process must have exited,
+ * unless its host has more addresses to try or it is still connected to us. */
+static void peer_handle_closed_port(unsigned slot) {
+    struct peer *peer = &node->peers[slot];
+
+    peer->endpoint.address_len = 0;
+    peer->has_exited = peer->endpoint.next_address == 0;
     for (unsigned i = 0; i < node->loop.conn_count; i++) {
         const struct conn *conn = node->loop.conns[i];
 
         if (conn->remote.slot == slot && conn->is_established)
-            return true;
+            peer->has_exited = false;
     }
-    return false;
 }
 
-/* A peer's port has rejected our connection. Its process must have exited,
- * unless it has more addresses to try or is still connected to us. */
-static void peer_handle_closed_port(unsigned slot) {
-    struct peer *peer = &node->peers[slot];
-    bool was_last_address = peer->endpoint.next_address == 0;
+/* Return our verdict on a node and the reason for it, as a phrase that can
+ * follow the node's name. */
+static const char *node_health_text(unsigned slot) {
+    const struct peer *peer = &node->peers[slot];
+    enum health health = node_health(slot);
 
-    peer->has_exited = was_last_address && !peer_has_established_link(slot);
-    peer->endpoint.address_len = 0;
+    if (health == HEALTH_GOOD)
+        return "is healthy again";
+    if (health == HEALTH_SLOW)
+        return peer->report.is_sync_overdue
+                   ? "is slow: a sync is overdue; check its disk"
+                   : "is slow: it is on probation after repeated stalls; check "
+                     "its CPU, disk and network";
+    if (peer->mismatch != NULL)
+        return peer->mismatch;
+    return peer->has_exited
+               ? "is unreachable: its port is closed; start it"
+               : "is unreachable: it has not replied for a second; start it or "
+                 "check the network";
 }
 
 /* Write what is wrong with an unreachable peer and what to do about it. */
 static void peer_describe_failure(char text[DETAIL_TEXT_MAX], unsigned slot) {
-    const char *mismatch = node->peers[slot].mismatch;
-
     snprintf(text, DETAIL_TEXT_MAX, "node %s %s", member_name(slot),
-             mismatch[0] != '\0'
-                 ? mismatch
-                 : "is unreachable; start it or check the network");
+             node_health_text(slot));
 }
 
 /* Log a peer's health if it has changed since the last call. */
 static void peer_announce_health(unsigned slot) {
     struct peer *peer = &node->peers[slot];
-    const char *name = member_name(slot);
     enum health health = node_health(slot);
-    bool was_unreachable = peer->announced_health == HEALTH_FAILED;
 
     /* Until we have joined, this peer may be our own previous incarnation. */
     if (node->my_slot == NO_SLOT || health == peer->announced_health)
         return;
     peer->announced_health = health;
-    switch (health) {
-    case HEALTH_FAILED:
-        if (peer->mismatch[0] != '\0')
-            server_log("warning", "node %s %s", name, peer->mismatch);
-        else
-            server_log("warning", "node %s is unreachable: %s", name,
-                       peer->has_exited ? "its port is closed"
-                                        : "no heartbeat reply for a second, or "
-                                          "its data is not getting through");
-        break;
-    case HEALTH_SLOW:
-        server_log(
-            "warning", "node %s is slow: %s", name,
-            peer->report.is_sync_overdue
-                ? "a sync is overdue"
-                : "it is on probation after repeated stalls or slow syncs");
-        break;
-    case HEALTH_GOOD:
-        server_log("info", "node %s is %s again", name,
-                   was_unreachable ? "reachable" : "healthy");
-        break;
-    }
+    server_log(health == HEALTH_GOOD ? "info" : "warning", "node %s %s",
+               member_name(slot), node_health_text(slot));
 }
 
 /* ---- Reports.
@@ -4419,8 +4408,9 @@ static void link_attach(struct conn *link) {
 }
 
 /* Remember why we are rejecting a message, so that we do not blame the network
- * for it. A rejected node retries many times a second, so we log only the first
- * rejection after a quiet period. */
+ * for the failure. `mismatch` must be a string constant. A rejected node
+ * retries many times a second, so we log only the first rejection after a quiet
+ * period. */
 static void link_note_mismatch(const struct conn *link,
                                const struct message *message,
                                const char *mismatch) {
@@ -4430,26 +4420,13 @@ static void link_note_mismatch(const struct conn *link,
         slot =
             view_find_incarnation(node->view, message->hello.from_incarnation);
     if (slot != NO_SLOT)
-        snprintf(node->peers[slot].mismatch, MISMATCH_TEXT_MAX, "%s", mismatch);
+        node->peers[slot].mismatch = mismatch;
     if (node->now >= node->stats.next_mismatch_warning_at)
-        server_log("warning", "rejected a connection from a node that %s",
-                   mismatch);
+        server_log("warning",
+                   "rejected a connection from a node that %s: "
+                   "its_protocol=%u our_protocol=%d",
+                   mismatch, message->protocol, PEER_PROTOCOL);
     node->stats.next_mismatch_warning_at = node->now + REJECTION_QUIET_MS;
-}
-
-/* Return false if a message is from an incompatible version of this program. */
-static bool link_check_protocol(const struct conn *link,
-                                const struct message *message) {
-    char mismatch[MISMATCH_TEXT_MAX];
-
-    if (message->protocol == PEER_PROTOCOL)
-        return true;
-    snprintf(mismatch, sizeof mismatch,
-             "uses peer protocol %u instead of %d; run the same version of "
-             "estoraje on all nodes",
-             message->protocol, PEER_PROTOCOL);
-    link_note_mismatch(link, message, mismatch);
-    return false;
 }
 
 /* Handle the first message on an inbound link. Return false to reject it. */
@@ -9093,23 +9070,10 @@ static void render_etcd_problems(struct buf *out) {
 static void render_node_problem(struct buf *out, unsigned slot) {
     const char *name = member_name(slot);
     const char *disk_problem = node->peers[slot].report.disk_problem;
-    char failure[DETAIL_TEXT_MAX];
 
-    switch (node_health(slot)) {
-    case HEALTH_FAILED:
-        peer_describe_failure(failure, slot);
-        buf_printf(out, "degraded: %s\n", failure);
-        return;
-    case HEALTH_SLOW:
-        buf_printf(out,
-                   "degraded: node %s is slow, and is used as a replica only "
-                   "if needed; check its CPU, disk and network\n",
-                   name);
-        break;
-    case HEALTH_GOOD:
-        break;
-    }
-    if (disk_problem[0] != '\0')
+    if (node_health(slot) != HEALTH_GOOD)
+        buf_printf(out, "degraded: node %s %s\n", name, node_health_text(slot));
+    if (disk_problem[0] != '\0' && !peer_is_unreachable(slot))
         buf_printf(out,
                    "degraded: the disk of node %s %s (see \"Operations\" in "
                    "the README)\n",
@@ -11073,8 +11037,12 @@ static bool handle_message(struct conn *link, const struct message *message) {
         node->planner.found_after = node->now + FOUND_QUIET_MS;
         return false;
     }
-    if (!link_check_protocol(link, message))
+    if (message->protocol != PEER_PROTOCOL) {
+        link_note_mismatch(link, message,
+                           "uses a different peer protocol; run the same "
+                           "version of estoraje on all nodes");
         return false;
+    }
     if (link_awaits_hello(link))
         return handle_hello(link, message);
 

@@ -409,7 +409,7 @@ static void test_other_peer_protocol_is_rejected_and_named(void **state) {
     client_free(&peer);
 
     run_command(&version, "%s -version", sandbox.binary);
-    snprintf(message, sizeof message, "peer protocol %d instead of %d",
+    snprintf(message, sizeof message, "its_protocol=%d our_protocol=%d",
              OTHER_PROTOCOL, (int)number_after(version.out, "peer protocol"));
     wait_for_log(a, message);
     check(keys_write(a, "1"), "the stranger disturbed the cluster");

@@ -63,7 +63,7 @@ test_failure_eviction_return_and_promotion_are_logged(void **state) {
         wait_for_log(node, "warning node node3 is unreachable: ");
         wait_for_log(node, "info adopted view ");
         wait_for_log(node, "node3 evicted from 1 partition (");
-        check(!has_logged(node, "node3 is reachable again"),
+        check(!has_logged(node, "node3 is healthy again"),
               "%s logged the return of a dead node", nodes[node]->name);
     }
 
@@ -74,7 +74,7 @@ test_failure_eviction_return_and_promotion_are_logged(void **state) {
 
     node_start(NODE3);
     for (int node = NODE1; node <= NODE2; node++) {
-        wait_for_log(node, "info node node3 is reachable again");
+        wait_for_log(node, "info node node3 is healthy again");
         wait_for_log(node, "node3 restarted");
         wait_for_log(node, "node3 promoted in 1 partition (caught up)");
     }

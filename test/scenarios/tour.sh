@@ -111,7 +111,7 @@ start_cluster_node "$leader"
 wait_until_ready "$leader"
 wait_until_rebalanced "$leader"
 wait_until_rebalanced $follower
-show_log $follower 'reachable|adopted view'
+show_log $follower 'healthy again|adopted view'
 show_log "$leader" 'truncating|resync|^ready'
 run curl "$(url $follower)/_nodes/greeting"
 show_nodes $follower
