@@ -668,6 +668,14 @@ enum request_state {
     REQUEST_FORWARDED  /* We have sent it to another node. */
 };
 
+/* The keys that a request is about. */
+union request_target {
+    struct hash hash; /* The key to read or write. */
+    struct {
+        uint64_t cursor, lines;
+    } list;
+};
+
 /* What a request will return, once that is safe to reveal. */
 struct request_outcome {
     unsigned status;
@@ -691,17 +699,17 @@ struct request {
     enum request_kind kind;
     enum request_state state;
     unsigned partition_id;
-    struct hash hash;                 /* The key to read or write. */
-    uint64_t list_cursor, list_lines; /* The keys to list. */
-    bool is_chunk;                    /* It transfers part of a large value. */
-    bool is_bulk;                     /* The request or response is large. */
+    union request_target target;
+    bool is_chunk; /* It transfers part of a large value. */
+    bool is_bulk;  /* The request or response is large. */
     uint64_t deadline;
 
     /* The client or link that awaits the result, or NULL if none does now. */
     struct conn *origin;
 
-    /* If the origin is a link, these come from its message. The body is valid
-     * only during the first call of request_step(). */
+    /* If another node has forwarded the request, the id and the body come from
+     * its message. The body is valid only in the first request_step(). */
+    bool is_from_peer;
     uint64_t origin_id;
     struct slice origin_body;
 
@@ -3438,7 +3446,7 @@ static void conns_set_limit(void) {
  *        4     1  enum message_type
  *        5     1  PEER_PROTOCOL
  *        6     2  partition id
- *        8     8  epoch
+ *        8     8  epoch, or request id
  *       16    24  three arguments, which struct message names for each type
  */
 
@@ -3464,10 +3472,8 @@ enum message_type {
     MESSAGE_COMMIT,
 
     /* See "Request processing". */
-    MESSAGE_READ,
-    MESSAGE_WRITE, /* The body is a struct write_payload. */
-    MESSAGE_LIST,  /* The body is the prefix. */
-    MESSAGE_RESULT /* The body is a record, a list of keys or an error. */
+    MESSAGE_REQUEST, /* The body is a write's payload or a listing's prefix. */
+    MESSAGE_RESULT   /* The body is a record, a list of keys or an error. */
 };
 
 /* To build a message, initialize only its type, and then assign the arguments.
@@ -3482,6 +3488,7 @@ struct message {
     union {
         uint64_t epoch;
         uint64_t view_number; /* HELLO and VIEW use the same bytes for this. */
+        uint64_t request_id; /* REQUEST and RESULT use these bytes for an id. */
     };
     union {
         uint64_t args[MESSAGE_ARGS]; /* Only for encoding and decoding. */
@@ -3508,14 +3515,11 @@ struct message {
             uint64_t version, durable_version, sync_request_version;
         } commit;
         struct {
-            uint64_t request_id;
-            struct hash hash;
-        } key_request; /* READ and WRITE. */
+            uint64_t kind;
+            union request_target target;
+        } request;
         struct {
-            uint64_t request_id, cursor, lines;
-        } list;
-        struct {
-            uint64_t request_id, version, status; /* See struct result. */
+            uint64_t version, status; /* See struct result. */
         } result;
     };
     struct slice body;
@@ -7707,7 +7711,7 @@ static void view_step_standalone(void) {
  *
  * For example, a client sends a PUT to a follower:
  *
- *   follower   request_forward() sends WRITE to the leader.
+ *   follower   request_forward() sends REQUEST to the leader.
  *   leader     write_execute() checks the preconditions and appends the record.
  *   leader     After the commit, request_complete() sends RESULT.
  *   follower   handle_result() passes it to the client.
@@ -7762,36 +7766,19 @@ static bool result_is_error(const struct result *result) {
     return result->status >= 400 && result->status != 404;
 }
 
-static bool request_is_from_peer(const struct request *request) {
-    return request->origin->kind != CONN_CLIENT;
-}
-
-/* Send RESULT. An error message travels as a string that starts with the
- * status. */
-static void result_send(struct conn *link, uint64_t request_id,
-                        const struct result *result) {
-    struct message message = {.type = MESSAGE_RESULT, .body = result->body};
-    struct buf error_text = {0};
-
-    message.result.request_id = request_id;
-    message.result.version = result->version;
-    message.result.status = result->status;
-    if (result_is_error(result)) {
-        buf_printf(&error_text, "%u %.*s%c", result->status,
-                   (int)result->body.len, (const char *)result->body.data,
-                   '\0');
-        message.body = buf_slice(&error_text);
-    }
-    message_send(link, &message);
-    buf_free(&error_text);
-}
-
 /* Deliver a result to the request's origin, which ends the request. */
 static void request_respond(struct request *request, struct result result) {
-    if (request_is_from_peer(request))
-        result_send(request->origin, request->origin_id, &result);
-    else
+    if (request->is_from_peer) {
+        struct message message = {.type = MESSAGE_RESULT,
+                                  .request_id = request->origin_id,
+                                  .body = result.body};
+
+        message.result.version = result.version;
+        message.result.status = result.status;
+        message_send(request->origin, &message);
+    } else {
         client_handle_result(request->origin, &result);
+    }
     request->origin = NULL;
 }
 
@@ -7817,7 +7804,8 @@ static bool requests_are_over_budget(void) {
 
 /* Look up the key, and work out which commit the outcome has to wait for. */
 static void read_evaluate(struct log *log, struct request *request) {
-    const struct index_entry *entry = index_find(&log->index, request->hash);
+    const struct index_entry *entry =
+        index_find(&log->index, request->target.hash);
     struct request_outcome *outcome = &request->outcome;
     bool can_read_disk = !requests_are_over_budget();
 
@@ -7939,7 +7927,8 @@ static enum error write_append(struct partition *partition,
 static void write_execute(struct partition *partition, struct request *request,
                           struct slice body) {
     struct log *log = &partition->log;
-    const struct index_entry *entry = index_find(&log->index, request->hash);
+    const struct index_entry *entry =
+        index_find(&log->index, request->target.hash);
     struct request_outcome *outcome = &request->outcome;
     struct write_payload payload;
     struct record *record = &payload.record;
@@ -8007,8 +7996,8 @@ partition_is_transferring_leadership(const struct partition *partition) {
 static void list_execute(struct partition *partition, struct request *request,
                          struct slice prefix) {
     struct log *log = &partition->log;
-    uint64_t cursor = request->list_cursor;
-    uint64_t lines_wanted = request->list_lines;
+    uint64_t cursor = request->target.list.cursor;
+    uint64_t lines_wanted = request->target.list.lines;
     uint64_t started_at = now_ms();
     uint32_t position =
         index_seek(&log->index, (struct hash){.primary = cursor});
@@ -8017,7 +8006,7 @@ static void list_execute(struct partition *partition, struct request *request,
 
     for (; position < log->index.capacity; position++) {
         const struct index_entry *entry = &log->index.entries[position];
-        bool has_advanced = cursor != request->list_cursor;
+        bool has_advanced = cursor != request->target.list.cursor;
 
         if (lines_wanted == 0 || lines.len >= LIST_PAGE_BYTES)
             break;
@@ -8055,7 +8044,6 @@ static void list_execute(struct partition *partition, struct request *request,
 static void request_forward(struct request *request, unsigned slot) {
     struct forwarding *forwarding = &request->forwarding;
     struct conn *link = node->peers[slot].links[LINK_DATA];
-    struct message message = {.partition_id = request->partition_id};
 
     forwarding->retry_at = node->now + FORWARD_RETRY_MS;
     if (peer_is_unreachable(slot) || link == NULL || !link->is_established)
@@ -8074,17 +8062,11 @@ static void request_forward(struct request *request, unsigned slot) {
     forwarding->id = ++node->requests.last_forwarding_id;
     forwarding->link = link;
 
-    if (request->kind == REQUEST_LIST) {
-        message.type = MESSAGE_LIST;
-        message.list.request_id = forwarding->id;
-        message.list.cursor = request->list_cursor;
-        message.list.lines = request->list_lines;
-    } else {
-        message.type =
-            request->kind == REQUEST_READ ? MESSAGE_READ : MESSAGE_WRITE;
-        message.key_request.request_id = forwarding->id;
-        message.key_request.hash = request->hash;
-    }
+    struct message message = {.type = MESSAGE_REQUEST,
+                              .partition_id = request->partition_id,
+                              .request_id = forwarding->id};
+    message.request.kind = request->kind;
+    message.request.target = request->target;
     message.body = client_encode_request(request->origin, &node->write_buffer);
     message_send(link, &message);
 }
@@ -8132,17 +8114,8 @@ static bool request_belongs_here(const struct partition *partition,
     bool is_impaired =
         partition->log.is_corrupt ||
         (partition_is_active(partition) && !partition_can_serve(partition));
-    bool can_forward =
-        !request_is_from_peer(request) && partition->replicas->count > 1;
+    bool can_forward = !request->is_from_peer && partition->replicas->count > 1;
     return !is_impaired || !can_forward;
-}
-
-/* Return a write's payload or a listing's prefix. */
-static struct slice request_body(const struct request *request,
-                                 struct buf *buffer) {
-    if (request_is_from_peer(request))
-        return request->origin_body;
-    return client_encode_request(request->origin, buffer);
 }
 
 /* Execute a request here. If the partition is not ready for it, it stays
@@ -8157,18 +8130,20 @@ static void request_execute(struct partition *partition,
         partition_is_transferring_leadership(partition))
         return;
 
+    struct slice body =
+        request->is_from_peer
+            ? request->origin_body
+            : client_encode_request(request->origin, &node->write_buffer);
     request->outcome.log_generation = partition->log.generation;
     switch (request->kind) {
     case REQUEST_READ:
         read_evaluate(&partition->log, request);
         break;
     case REQUEST_WRITE:
-        write_execute(partition, request,
-                      request_body(request, &node->write_buffer));
+        write_execute(partition, request, body);
         break;
     case REQUEST_LIST:
-        list_execute(partition, request,
-                     request_body(request, &node->write_buffer));
+        list_execute(partition, request, body);
         break;
     }
 }
@@ -8187,7 +8162,7 @@ static void request_dispatch(struct partition *partition,
     }
     if (belongs_here) {
         request_execute(partition, request);
-    } else if (!request_is_from_peer(request)) {
+    } else if (!request->is_from_peer) {
         /* A read tries each replica in turn, starting with the leader. */
         unsigned attempt = request->forwarding.attempts++;
         unsigned rank =
@@ -8285,8 +8260,7 @@ static void request_complete(struct partition *partition,
                         &node->read_buffer, &record)) {
         result.body = record.encoded;
         request_respond(request, result);
-    } else if (partition->replicas->count > 1 &&
-               !request_is_from_peer(request)) {
+    } else if (partition->replicas->count > 1 && !request->is_from_peer) {
         request->state = REQUEST_NEW;
     } else {
         request_fail(request, ERR_CORRUPT_VALUE, "");
@@ -8326,7 +8300,7 @@ static void request_give_up(const struct partition *partition,
  * retries. */
 static void request_step(struct request *request) {
     struct partition *partition = &node->partitions[request->partition_id];
-    bool is_from_peer = request_is_from_peer(request);
+    bool is_from_peer = request->is_from_peer;
     bool can_dispatch = node->now >= request->forwarding.retry_at;
 
     if (request_is_invalidated(partition, request)) {
@@ -8373,7 +8347,7 @@ static void request_start(struct request *request) {
         return;
     queue->items = array_grow(queue->items, queue->count, sizeof *queue->items);
     queue->items[queue->count++] = *request;
-    if (!request_is_from_peer(request))
+    if (!request->is_from_peer)
         request->origin->client.has_pending_request = true;
 }
 
@@ -8407,23 +8381,17 @@ static void requests_forget_conn(const struct conn *conn) {
 
 /* ---- Messages from other nodes. */
 
-/* Start a request that another node has forwarded. */
+/* Start a request that another node has forwarded. If its kind is unknown, it
+ * stays NEW and is declined. */
 static void handle_request(struct conn *link, const struct message *message) {
-    struct request request = {.partition_id = message->partition_id,
+    struct request request = {.kind = (enum request_kind)message->request.kind,
+                              .partition_id = message->partition_id,
+                              .target = message->request.target,
                               .origin = link,
+                              .is_from_peer = true,
+                              .origin_id = message->request_id,
                               .origin_body = message->body};
 
-    if (message->type == MESSAGE_LIST) {
-        request.kind = REQUEST_LIST;
-        request.origin_id = message->list.request_id;
-        request.list_cursor = message->list.cursor;
-        request.list_lines = message->list.lines;
-    } else {
-        request.kind =
-            message->type == MESSAGE_READ ? REQUEST_READ : REQUEST_WRITE;
-        request.origin_id = message->key_request.request_id;
-        request.hash = message->key_request.hash;
-    }
     request_start(&request);
 }
 
@@ -8441,38 +8409,24 @@ static struct request *requests_find_forwarded(const struct conn *link,
     return NULL;
 }
 
-/* Decode the RESULT for a request. Return false if it is malformed. */
-static bool result_decode(const struct request *request,
-                          const struct message *message,
-                          struct result *result) {
-    struct slice body = message->body;
-    struct slice status_text;
-    struct record record;
-
-    if (message->result.status >= STATUS_LIMIT)
-        return false;
-    result->status = (unsigned)message->result.status;
-    result->version = message->result.version;
-    result->body = body;
-    if (result_is_error(result))
-        return slice_split(&body, ' ', &status_text) &&
-               slice_split(&body, '\0', &result->body);
-    if (request->kind == REQUEST_READ && result->status == 200)
-        return record_decode(body, &record);
-    return true;
-}
-
 /* Pass another node's result on to our client, or else start the request
  * over. */
 static void handle_result(struct conn *link, const struct message *message) {
     struct request *request =
-        requests_find_forwarded(link, message->result.request_id);
-    struct result result;
+        requests_find_forwarded(link, message->request_id);
+    struct result result = {.status = (unsigned)message->result.status,
+                            .version = message->result.version,
+                            .body = message->body};
+    struct record record;
 
     if (request == NULL)
         return;
-    if (!result_decode(request, message, &result)) {
-        /* We do not know what happened, just as if the link had broken. */
+
+    /* If the result is malformed, we do not know what has happened. We treat
+     * the request as if its link had broken. */
+    bool has_record = request->kind == REQUEST_READ && result.status == 200;
+    if (result.status >= STATUS_LIMIT ||
+        (has_record && !record_decode(result.body, &record))) {
         request->forwarding.link = NULL;
         return;
     }
@@ -8927,7 +8881,7 @@ static void large_value_prepare_request(struct client *client,
         return;
     request->is_chunk = true;
     request->is_bulk = true;
-    request->hash =
+    request->target.hash =
         index_hash(request->partition_id, client_chunk_key(client, storage));
 }
 
@@ -9672,7 +9626,7 @@ static void client_start_key_request(struct conn *conn) {
     struct request request = {
         .kind = http_is_read(&client->http) ? REQUEST_READ : REQUEST_WRITE,
         .partition_id = ring_partition(hash.primary, node->partition_count),
-        .hash = hash,
+        .target.hash = hash,
         .is_bulk = client->body_bytes > BULK_MIN_BYTES,
         .origin = conn};
 
@@ -9713,13 +9667,13 @@ static void listing_step(struct conn *conn) {
         listing->cursor != 0 && node->now > listing->started_at + LIST_PAGE_MS;
 
     if (!is_full && !is_overdue) {
-        struct request request = {.kind = REQUEST_LIST,
-                                  .partition_id = ring_partition(
-                                      listing->cursor, node->partition_count),
-                                  .list_cursor = listing->cursor,
-                                  .list_lines = listing->lines_wanted,
-                                  .is_bulk = true,
-                                  .origin = conn};
+        struct request request = {
+            .kind = REQUEST_LIST,
+            .partition_id =
+                ring_partition(listing->cursor, node->partition_count),
+            .target.list = {listing->cursor, listing->lines_wanted},
+            .is_bulk = true,
+            .origin = conn};
 
         request_start(&request);
         return;
@@ -11015,9 +10969,7 @@ static void handle_member_message(struct conn *link,
     case MESSAGE_ACK:
         handle_ack(link, message);
         break;
-    case MESSAGE_READ:
-    case MESSAGE_WRITE:
-    case MESSAGE_LIST:
+    case MESSAGE_REQUEST:
         handle_request(link, message);
         break;
     case MESSAGE_RESULT:

@@ -46,8 +46,8 @@ static void test_malformed_result_does_not_repeat_a_write(void **state) {
     node = &local_node;
     node->requests.items = &write_request;
     node->requests.count = 1;
-    message.result.request_id = 1;
-    message.result.status = 504; /* An error must have a message. */
+    message.request_id = 1;
+    message.result.status = STATUS_LIMIT;
     handle_result(&link, &message);
     assert_false(request_can_retry(&write_request));
 }
@@ -98,7 +98,7 @@ static void test_unreadable_record_is_not_taken_for_committed(void **state) {
     log_init(&log, 0, "log"); /* It has no file, so every read fails. */
     record_encode(&encoded, &record);
     log_index_record(&log, &record);
-    request.hash = key_hash(record.key);
+    request.target.hash = key_hash(record.key);
     read_evaluate(&log, &request);
     assert_int_equal(request.outcome.version, record.version);
     log_forget_records(&log);
