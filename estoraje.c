@@ -680,7 +680,7 @@ union request_target {
 struct request_outcome {
     unsigned status;
     enum error error;         /* If set, this overrides the status. */
-    unsigned full_disk_slot;  /* The node to name in ERR_DISK_FULL. */
+    unsigned error_slot;      /* The node to name in ERR_DISK_FULL. */
     struct index_entry entry; /* The record that a read returns, if any. */
     uint64_t version;         /* The outcome holds once this is committed. */
     uint64_t log_generation;  /* The log that it is based on. */
@@ -7852,28 +7852,25 @@ static bool write_payload_decode(struct slice body,
            payload->record.encoded.len == body.len;
 }
 
-/* Check a write's preconditions against the key's newest record, if any. Set
- * *version to the commit that a 404 or 412 would have to wait for. */
-static enum error write_check_preconditions(struct log *log,
-                                            const struct index_entry *entry,
-                                            const struct write_payload *payload,
-                                            uint64_t *version) {
+/* Check a write's preconditions against the key's newest record. `entry` is
+ * NULL if the key is absent. */
+static enum error
+write_check_preconditions(struct log *log, const struct index_entry *entry,
+                          const struct write_payload *payload) {
     bool has_if_match = payload->if_match.len > 0;
 
-    if (entry == NULL) {
-        *version = log->last_version;
+    if (entry == NULL)
         return has_if_match ? ERR_PRECONDITION_FAILED : ERR_NONE;
-    }
     if (!has_if_match && payload->if_none_match.len == 0)
         return ERR_NONE;
 
-    *version = log_read_version(log, entry);
-    if (*version == 0)
+    uint64_t version = log_read_version(log, entry);
+    if (version == 0)
         return ERR_CORRUPT_VALUE;
     if (has_if_match &&
-        !etag_list_matches(payload->if_match, *version, ETAG_STRONG))
+        !etag_list_matches(payload->if_match, version, ETAG_STRONG))
         return ERR_PRECONDITION_FAILED;
-    if (etag_list_matches(payload->if_none_match, *version, ETAG_WEAK))
+    if (etag_list_matches(payload->if_none_match, version, ETAG_WEAK))
         return ERR_PRECONDITION_FAILED;
     return ERR_NONE;
 }
@@ -7899,27 +7896,24 @@ static unsigned partition_find_full_disk(const struct partition *partition,
 /* Append a write's record if it can be stored, and update the request. */
 static enum error write_append(struct partition *partition,
                                struct request *request, struct record *record) {
-    struct request_outcome *outcome = &request->outcome;
+    unsigned full_disk_slot =
+        partition_find_full_disk(partition, record->encoded.len);
 
     if (!upload_can_continue(&partition->log, record))
         return ERR_UPLOAD_INCOMPLETE;
 
     /* Deletes are always attempted, because they are how space gets freed. */
-    if (record->kind != RECORD_TOMBSTONE) {
-        outcome->full_disk_slot =
-            partition_find_full_disk(partition, record->encoded.len);
-        if (outcome->full_disk_slot != NO_SLOT)
-            return ERR_DISK_FULL;
-    }
-    int error = leader_append(partition, record);
-    if (is_out_of_space(error)) {
-        outcome->full_disk_slot = node->my_slot;
+    if (full_disk_slot != NO_SLOT && record->kind != RECORD_TOMBSTONE) {
+        request->outcome.error_slot = full_disk_slot;
         return ERR_DISK_FULL;
     }
-    if (error != 0)
-        return ERR_DISK_FAILED;
+    int error = leader_append(partition, record);
+    if (error != 0) {
+        request->outcome.error_slot = node->my_slot;
+        return is_out_of_space(error) ? ERR_DISK_FULL : ERR_DISK_FAILED;
+    }
     request->state = REQUEST_APPENDED;
-    outcome->version = record->version;
+    request->outcome.version = record->version;
     return ERR_NONE;
 }
 
@@ -7945,23 +7939,18 @@ static void write_execute(struct partition *partition, struct request *request,
     else
         outcome->status = record->kind == RECORD_TOMBSTONE ? 404 : 201;
 
-    /* A chunk is sent again if its first attempt seems to have failed. If we
-     * already have it, we only wait for its commit. */
-    if (request->is_chunk && entry != NULL) {
-        outcome->version = log->last_version;
-        return;
-    }
-    outcome->error =
-        write_check_preconditions(log, entry, &payload, &outcome->version);
-    if (outcome->error == ERR_NONE && outcome->status != 404)
-        outcome->error = write_append(partition, request, record);
-    if (outcome->error == ERR_NONE)
-        return;
+    outcome->error = write_check_preconditions(log, entry, &payload);
 
-    /* Only a failed precondition reveals something about the key. Any other
-     * error can be returned without waiting for a commit. */
-    if (outcome->error != ERR_PRECONDITION_FAILED)
-        outcome->version = 0;
+    /* A chunk is sent again if its first attempt seems to have failed. */
+    bool is_duplicate_chunk = request->is_chunk && entry != NULL;
+
+    /* These three outcomes append nothing, but they depend on records that may
+     * not be committed yet. Each of them therefore waits for the whole log. */
+    if (outcome->error == ERR_PRECONDITION_FAILED || outcome->status == 404 ||
+        is_duplicate_chunk)
+        outcome->version = log->last_version;
+    else if (outcome->error == ERR_NONE)
+        outcome->error = write_append(partition, request, record);
 }
 
 /* Return true if we are proposing a view in which another node leads. New
@@ -8250,10 +8239,7 @@ static void request_complete(struct partition *partition,
     struct record record;
 
     if (outcome->error != ERR_NONE) {
-        bool is_full = outcome->error == ERR_DISK_FULL;
-
-        request_fail(request, outcome->error,
-                     is_full ? member_name(outcome->full_disk_slot) : "");
+        request_fail(request, outcome->error, member_name(outcome->error_slot));
     } else if (outcome->entry.size == 0) {
         request_respond(request, result);
     } else if (log_read(&partition->log, &outcome->entry, WHOLE_RECORD,
