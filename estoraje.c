@@ -7844,12 +7844,18 @@ static void write_payload_encode(struct buf *out,
     record_encode(out, &payload->record);
 }
 
-static bool write_payload_decode(struct slice body,
+/* Decode a payload, and return false if it is malformed. We verify the value
+ * only if it has crossed the network. Otherwise this process has just computed
+ * the value's checksum. */
+static bool write_payload_decode(struct slice body, bool is_from_peer,
                                  struct write_payload *payload) {
-    return slice_split(&body, '\n', &payload->if_match) &&
-           slice_split(&body, '\n', &payload->if_none_match) &&
-           record_decode_prefix(body, &payload->record) &&
-           payload->record.encoded.len == body.len;
+    struct record *record = &payload->record;
+
+    if (!slice_split(&body, '\n', &payload->if_match) ||
+        !slice_split(&body, '\n', &payload->if_none_match))
+        return false;
+    return is_from_peer ? record_decode(body, record)
+                        : record_decode_prefix(body, record);
 }
 
 /* Check a write's preconditions against the key's newest record. `entry` is
@@ -7929,7 +7935,7 @@ static void write_execute(struct partition *partition, struct request *request,
 
     request->state = REQUEST_EVALUATED;
     outcome->version = 0;
-    if (!write_payload_decode(body, &payload)) {
+    if (!write_payload_decode(body, request->is_from_peer, &payload)) {
         outcome->error = ERR_UNAVAILABLE;
         return;
     }

@@ -154,6 +154,42 @@ static void test_second_truncate_removes_nothing(void **state) {
     fclose(file);
 }
 
+/* The followers would reject such a record, so it could never be committed. */
+static void
+test_forwarded_write_with_a_corrupt_value_is_rejected(void **state) {
+    static const struct replica_set replicas = {.epoch = 1, .count = 1};
+    static struct partition partition = {.replicas = &replicas,
+                                         .state = PARTITION_ACTIVE};
+    static struct node local_node = {
+        .partitions = &partition,
+        .partition_count = 1,
+        .disk = {.free_bytes = UINT32_MAX, .reserve_count = RESERVE_FILES}};
+    struct write_payload payload = {
+        .record = {.key = slice_of("key"), .value = slice_of("value")}};
+    struct request request = {.kind = REQUEST_WRITE, .is_from_peer = true};
+    struct buf body = {0};
+    FILE *file = tmpfile();
+
+    (void)state;
+    node = &local_node;
+    assert_non_null(file);
+    log_init(&partition.log, 0, "log");
+    partition.log.fd = fileno(file);
+    write_payload_encode(&body, &payload);
+
+    body.data[body.len - 1] ^= 1;
+    write_execute(&partition, &request, buf_slice(&body));
+    assert_int_equal(request.outcome.error, ERR_UNAVAILABLE);
+    assert_int_equal(partition.log.last_version, 0);
+
+    body.data[body.len - 1] ^= 1;
+    write_execute(&partition, &request, buf_slice(&body));
+    assert_int_equal(request.state, REQUEST_APPENDED);
+    log_forget_records(&partition.log);
+    buf_free(&body);
+    fclose(file);
+}
+
 int main(void) {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(test_unknown_member_status_is_rejected),
@@ -162,6 +198,7 @@ int main(void) {
         cmocka_unit_test(test_unknown_identity_state_is_rejected),
         cmocka_unit_test(test_unreadable_record_is_not_taken_for_committed),
         cmocka_unit_test(test_second_truncate_removes_nothing),
+        cmocka_unit_test(test_forwarded_write_with_a_corrupt_value_is_rejected),
     };
 
     return cmocka_run_group_tests(tests, NULL, NULL);
