@@ -353,6 +353,9 @@ struct partition {
     bool is_log_verified;
     bool has_been_active; /* This process has seen an active epoch. */
 
+    /* How often this process has truncated or discarded the log. */
+    unsigned truncation_count;
+
     /* The remaining fields are reset for every epoch. */
     enum partition_state state;
     uint64_t state_since;
@@ -679,11 +682,12 @@ union request_target {
 /* What a request will return, once that is safe to reveal. */
 struct request_outcome {
     unsigned status;
-    enum error error;         /* If set, this overrides the status. */
-    unsigned error_slot;      /* The node to name in ERR_DISK_FULL. */
-    struct index_entry entry; /* The record that a read returns, if any. */
-    uint64_t version;         /* The outcome holds once this is committed. */
-    uint64_t log_generation;  /* The log that it is based on. */
+    enum error error;          /* If set, this overrides the status. */
+    unsigned error_slot;       /* The node to name in ERR_DISK_FULL. */
+    struct index_entry entry;  /* The record that a read returns, if any. */
+    uint64_t version;          /* The outcome holds once this is committed. */
+    uint64_t log_generation;   /* The log that it is based on. */
+    unsigned truncation_count; /* The partition's count at that time. */
 };
 
 /* Our attempts to have another node execute a request. */
@@ -5356,6 +5360,7 @@ static bool partition_discard_log(struct partition *partition) {
     log_close(log);
     log_init(log, partition->id, "log");
     partition->is_log_verified = false;
+    partition->truncation_count++;
     return true;
 }
 
@@ -5423,10 +5428,12 @@ static void handle_truncate(struct partition *partition,
      * has removed the values that were current then. */
     bool crosses_horizon =
         has_extra_records && version < log->compaction_horizon;
-    if (version == 0 || crosses_horizon)
+    if (version == 0 || crosses_horizon) {
         follower_start_resync(partition, message->truncate.compaction_horizon);
-    else if (has_extra_records)
+    } else if (has_extra_records) {
         log_start_truncate(log, version);
+        partition->truncation_count++;
+    }
 }
 
 /* A partition can become active with only a partial copy of its log if an
@@ -8130,6 +8137,7 @@ static void request_execute(struct partition *partition,
             ? request->origin_body
             : client_encode_request(request->origin, &node->write_buffer);
     request->outcome.log_generation = partition->log.generation;
+    request->outcome.truncation_count = partition->truncation_count;
     switch (request->kind) {
     case REQUEST_READ:
         read_evaluate(&partition->log, request);
@@ -8188,12 +8196,10 @@ static bool request_is_invalidated(const struct partition *partition,
     case REQUEST_EVALUATED:
         return request->outcome.log_generation != partition->log.generation;
     case REQUEST_APPENDED:
-        /* We must not acknowledge a record that has been truncated. The log can
-         * grow back only after another handshake, which spans several
-         * iterations. This check runs in each of them, so it sees the shorter
-         * log. */
+        /* After a truncation, the commit version can pass our record's version
+         * although the record is gone. A compaction does not matter here. */
         return !partition_is_replica(partition) ||
-               partition->log.last_version < request->outcome.version;
+               request->outcome.truncation_count != partition->truncation_count;
     case REQUEST_FORWARDED:
         if (link == NULL ||
             !replica_set_contains(partition->replicas, link->remote.slot))

@@ -190,6 +190,28 @@ test_forwarded_write_with_a_corrupt_value_is_rejected(void **state) {
     fclose(file);
 }
 
+/* A former leader may get newer records before it looks at its request
+ * again. */
+static void test_truncated_write_is_not_acknowledged(void **state) {
+    static const struct replica_set replicas = {
+        .epoch = 2, .count = 2, .slots = {1, 0}};
+    static struct partition partition = {.replicas = &replicas};
+    static struct node local_node = {.partitions = &partition,
+                                     .partition_count = 1};
+    struct request request = {
+        .kind = REQUEST_WRITE, .state = REQUEST_APPENDED, .outcome.version = 5};
+
+    (void)state;
+    node = &local_node;
+    log_init(&partition.log, 0, "log");
+    partition.log.last_version = 5;
+    assert_false(request_is_invalidated(&partition, &request));
+
+    assert_true(partition_discard_log(&partition));
+    partition.log.last_version = 6;
+    assert_true(request_is_invalidated(&partition, &request));
+}
+
 int main(void) {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(test_unknown_member_status_is_rejected),
@@ -198,6 +220,7 @@ int main(void) {
         cmocka_unit_test(test_unknown_identity_state_is_rejected),
         cmocka_unit_test(test_unreadable_record_is_not_taken_for_committed),
         cmocka_unit_test(test_second_truncate_removes_nothing),
+        cmocka_unit_test(test_truncated_write_is_not_acknowledged),
         cmocka_unit_test(test_forwarded_write_with_a_corrupt_value_is_rejected),
     };
 
