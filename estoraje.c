@@ -4715,14 +4715,6 @@ static bool partition_has_joined_epoch(const struct partition *partition) {
            partition_is_active(partition);
 }
 
-static const char *partition_role_name(const struct partition *partition) {
-    if (partition_is_leader(partition))
-        return "leader";
-    if (partition_is_replica(partition))
-        return "follower";
-    return partition->state == PARTITION_UNASSIGNED ? "none" : "learner";
-}
-
 /* Every change of state goes through this function. */
 static void partition_set_state(struct partition *partition,
                                 enum partition_state state) {
@@ -4744,9 +4736,9 @@ static void partition_set_state(struct partition *partition,
     if (node->flags.debug)
         server_log("debug",
                    "partition %u is %s: epoch=%" PRIu64
-                   " role=%s last_version=" VERSION_FORMAT,
+                   " leader=%s last_version=" VERSION_FORMAT,
                    partition->id, names[state], partition->replicas->epoch,
-                   partition_role_name(partition),
+                   member_name(partition->replicas->slots[0]),
                    VERSION_ARGS(partition->log.last_version));
 }
 
@@ -4772,11 +4764,10 @@ static struct progress *leader_find_progress(struct leader *leader,
     return NULL;
 }
 
-/* Make a follower repeat the handshake, but not before `retry_at`. */
-static void follower_restart(struct follower *follower, uint64_t retry_at) {
+/* Make a follower repeat the handshake, once next_fetch_at has come. */
+static void follower_restart(struct follower *follower) {
     follower->state = FOLLOWER_IDLE;
     follower->link = NULL;
-    follower->next_fetch_at = retry_at;
 }
 
 /* Ask all replicas to sync up to `version` now, instead of within a second. The
@@ -4929,14 +4920,17 @@ static bool follower_store_record(struct partition *partition,
  * handshake. */
 static void handle_append(struct partition *partition,
                           const struct message *message) {
+    struct follower *follower = &partition->follower;
     struct record record;
 
-    if (partition->follower.state != FOLLOWER_STREAMING)
+    if (follower->state != FOLLOWER_STREAMING)
         return; /* It was sent before our latest FETCH arrived. */
     bool is_valid = record_decode(message->body, &record) &&
                     record.version > partition->log.last_version;
-    if (!is_valid || !follower_store_record(partition, &record))
-        follower_restart(&partition->follower, node->now + FETCH_BACKOFF_MS);
+    if (!is_valid || !follower_store_record(partition, &record)) {
+        follower_restart(follower);
+        follower->next_fetch_at = node->now + FETCH_BACKOFF_MS;
+    }
 }
 
 /* Tell the leader how far our log extends, if that has changed. This runs once
@@ -5364,25 +5358,20 @@ static bool partition_discard_log(struct partition *partition) {
     return true;
 }
 
-/* Return the reason why a follower cannot keep any part of its log. */
-static const char *log_resync_reason(const struct log *log) {
-    if (log->io_error != 0 || log->is_corrupt)
-        return "its log is unreadable";
-    if (log_is_partial_copy(log))
-        return "an earlier resync was interrupted";
-    return "its log shares no usable history with the leader's";
-}
-
 /* Discard our log in order to receive all of the leader's. The copy inherits
  * the leader's horizon, since it will lack the same records. */
 static void follower_start_resync(struct partition *partition,
                                   uint64_t leader_horizon) {
     const struct log *log = &partition->log;
+    bool is_broken = learner_log_is_broken(partition);
+    const char *reason = is_broken ? "its log is unreadable"
+                                   : "its log is incomplete or shares no "
+                                     "usable history with the leader's";
 
     /* If the leader has never compacted and still lacks all of our records, it
      * may have lost its log. Ours could then be the last copy. */
-    bool is_suspicious = leader_horizon == 0 && log->last_version > 0 &&
-                         !learner_log_is_broken(partition);
+    bool is_suspicious =
+        leader_horizon == 0 && log->last_version > 0 && !is_broken;
     bool is_kept = is_suspicious && log_keep_as_bad(log);
 
     if (log->last_version > 0)
@@ -5390,8 +5379,7 @@ static void follower_start_resync(struct partition *partition,
                    "partition %u needs a full resync because %s: "
                    "last_version=" VERSION_FORMAT
                    " leader_horizon=" VERSION_FORMAT " kept_as_bad=%s",
-                   partition->id, log_resync_reason(log),
-                   VERSION_ARGS(log->last_version),
+                   partition->id, reason, VERSION_ARGS(log->last_version),
                    VERSION_ARGS(leader_horizon), is_kept ? "yes" : "no");
     if (partition_discard_log(partition))
         partition->log.compaction_horizon = leader_horizon;
@@ -5413,7 +5401,7 @@ static void handle_truncate(struct partition *partition,
      * crosses our FETCH, because we then send FETCH twice. The second one must
      * not remove records that we have acknowledged since the first. */
     if (follower->state != FOLLOWER_HANDSHAKE) {
-        follower_restart(follower, follower->next_fetch_at);
+        follower_restart(follower);
         return;
     }
 
@@ -5422,7 +5410,7 @@ static void handle_truncate(struct partition *partition,
     if (logs_match)
         follower->state = FOLLOWER_STREAMING;
     else
-        follower_restart(follower, follower->next_fetch_at);
+        follower_restart(follower);
 
     /* We cannot go back to a point before our own horizon, because compaction
      * has removed the values that were current then. */
@@ -5529,7 +5517,7 @@ static void follower_step(struct partition *partition) {
 
     if (follower->state == FOLLOWER_STREAMING &&
         learner_log_is_broken(partition))
-        follower_restart(follower, follower->next_fetch_at);
+        follower_restart(follower);
     switch (follower->state) {
     case FOLLOWER_IDLE:
         follower_send_fetch(partition);
@@ -5623,7 +5611,8 @@ static void handle_leader_message(struct conn *link,
     partition_schedule(partition);
     switch (message->type) {
     case MESSAGE_RETRY:
-        follower_restart(&partition->follower, node->now + FETCH_RETRY_MS);
+        follower_restart(&partition->follower);
+        partition->follower.next_fetch_at = node->now + FETCH_RETRY_MS;
         break;
     case MESSAGE_TRUNCATE:
         handle_truncate(partition, message);
@@ -5646,8 +5635,7 @@ static void partition_forget_link(struct partition *partition,
     struct leader *leader = &partition->leader;
 
     if (partition->follower.link == link)
-        follower_restart(&partition->follower,
-                         partition->follower.next_fetch_at);
+        follower_restart(&partition->follower);
     for (unsigned i = 0; i < leader->follower_count; i++) {
         struct progress *progress = &leader->followers[i];
 
