@@ -3500,12 +3500,10 @@ struct message {
             uint64_t from_incarnation, to_incarnation, token;
         } hello;
         struct {
-            uint64_t sent_at, view_number;
+            uint64_t sent_at; /* A reply repeats the time of its heartbeat. */
+            uint64_t view_number;
+            uint64_t grants_lease; /* Only a reply sets this. */
         } heartbeat;
-        struct {
-            uint64_t heartbeat_sent_at, view_number, grants_lease;
-        } reply;
-
         struct {
             uint64_t last_version;
         } fetch;
@@ -4318,18 +4316,18 @@ static void handle_heartbeat(struct conn *link, const struct message *message) {
     bool is_live_member = slot != NO_SLOT && !node->peers[slot].has_exited;
     bool has_current_view =
         message->heartbeat.view_number >= node->view->number;
-    struct message out = {.type = MESSAGE_HEARTBEAT_REPLY};
+    struct message reply = {.type = MESSAGE_HEARTBEAT_REPLY};
     struct buf report_text = {0};
 
-    out.reply.heartbeat_sent_at = message->heartbeat.sent_at;
-    out.reply.view_number = node->view->number;
+    reply.heartbeat.sent_at = message->heartbeat.sent_at;
+    reply.heartbeat.view_number = node->view->number;
     if (is_live_member && has_current_view) {
         node->peers[slot].lease_granted_until = now_ms() + LEASE_GRANT_MS;
-        out.reply.grants_lease = true;
+        reply.heartbeat.grants_lease = true;
     }
     report_format(&report_text, &node->peers[node->my_slot].report);
-    out.body = buf_slice(&report_text);
-    message_send(link, &out);
+    reply.body = buf_slice(&report_text);
+    message_send(link, &reply);
     buf_free(&report_text);
     peer_exchange_views(link, message->heartbeat.view_number);
 }
@@ -4345,14 +4343,14 @@ static void handle_heartbeat_reply(struct conn *link,
      * on probation within a second. */
     if (report.is_sync_overdue)
         peer_penalize(peer);
-    if (message->reply.grants_lease) {
-        uint64_t expiry = message->reply.heartbeat_sent_at + LEASE_MS;
+    if (message->heartbeat.grants_lease) {
+        uint64_t expiry = message->heartbeat.sent_at + LEASE_MS;
 
         /* Replies on different links can overtake each other. */
         peer->lease_held_until = max(peer->lease_held_until, expiry);
     }
     report_store(link->remote.slot, &report);
-    peer_exchange_views(link, message->reply.view_number);
+    peer_exchange_views(link, message->heartbeat.view_number);
 }
 
 /* ---- Links. */
@@ -4415,20 +4413,18 @@ static void link_attach(struct conn *link) {
         node->peers[remote->slot].links[LINK_DATA] = link;
 }
 
-/* Remember why we are rejecting a message, so that we do not blame the network
- * for the failure. `mismatch` must be a string constant. A rejected node
- * retries many times a second, so we log only the first rejection after a quiet
- * period. */
-static void link_note_mismatch(const struct conn *link,
-                               const struct message *message,
+/* Remember why we are rejecting a node's HELLO, so that we do not blame the
+ * network for the failure. `mismatch` must be a string constant. If the sender
+ * is not a member, the note goes to an unused entry of node->peers. */
+static void link_note_mismatch(const struct message *message,
                                const char *mismatch) {
-    unsigned slot = link->remote.slot;
+    unsigned slot =
+        view_find_incarnation(node->view, message->hello.from_incarnation);
 
-    if (message->type == MESSAGE_HELLO && message->hello.from_incarnation != 0)
-        slot =
-            view_find_incarnation(node->view, message->hello.from_incarnation);
-    if (slot != NO_SLOT)
-        node->peers[slot].mismatch = mismatch;
+    node->peers[slot].mismatch = mismatch;
+
+    /* A rejected node retries many times a second, so we log only the first
+     * rejection after a quiet period. */
     if (node->now >= node->stats.next_mismatch_warning_at)
         server_log("warning",
                    "rejected a connection from a node that %s: "
@@ -4444,7 +4440,7 @@ static bool handle_hello(struct conn *link, const struct message *message) {
     if (message->type != MESSAGE_HELLO || message->link_kind >= LINK_KINDS)
         return false;
     if (message->hello.token != cluster_token()) {
-        link_note_mismatch(link, message,
+        link_note_mismatch(message,
                            "has a different -secretFile or cluster id; give "
                            "all nodes the same secret");
         return false;
@@ -10976,7 +10972,7 @@ static bool handle_message(struct conn *link, const struct message *message) {
         return false;
     }
     if (message->protocol != PEER_PROTOCOL) {
-        link_note_mismatch(link, message,
+        link_note_mismatch(message,
                            "uses a different peer protocol; run the same "
                            "version of estoraje on all nodes");
         return false;
