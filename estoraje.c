@@ -2191,6 +2191,11 @@ static void log_mark_corrupt(struct log *log, uint64_t offset) {
     log->is_corrupt = true;
 }
 
+/* Return true if reading, writing or syncing this log has failed for good. */
+static bool log_is_broken(const struct log *log) {
+    return log->io_error != 0 || log->is_corrupt;
+}
+
 /* Return true if a full resync of this log has not reached the horizon yet. The
  * log is useless until then, because a prefix of a compacted log does not
  * describe the data at any point in time. */
@@ -4243,7 +4248,7 @@ static void report_refresh(void) {
         if (log->is_corrupt &&
             replica_set_contains(partition->replicas, node->my_slot))
             report.declines_leadership = true;
-        if (log->io_error != 0 || log->is_corrupt)
+        if (log_is_broken(log))
             snprintf(report.disk_problem, MESSAGE_TEXT_MAX,
                      "has an error in %s: %s", log->name,
                      log->io_error != 0 ? strerror(log->io_error)
@@ -4789,7 +4794,7 @@ static unsigned cluster_quorum(void) {
 
 /* Return true if our own log is unfit to serve as a replica. */
 static bool local_log_has_failed(const struct log *log) {
-    if (log->io_error != 0 || log->is_corrupt)
+    if (log_is_broken(log))
         return true;
     return log->is_indexed && log_is_partial_copy(log);
 }
@@ -4880,11 +4885,10 @@ static void leader_send_append(const struct partition *partition,
 /* Step 2. Send the record that was just appended to every follower that has
  * been sent all earlier ones. The others get it from leader_send_backlog(). */
 static void leader_replicate(struct partition *partition, struct slice record) {
-    struct leader *leader = &partition->leader;
     uint64_t offset = partition->log.size - record.len;
 
-    for (unsigned i = 0; i < leader->follower_count; i++) {
-        struct progress *progress = &leader->followers[i];
+    for (unsigned i = 0; i < partition->leader.follower_count; i++) {
+        struct progress *progress = &partition->leader.followers[i];
 
         if (progress->state != PROGRESS_STREAMING ||
             progress->next_offset != offset)
@@ -4995,12 +4999,12 @@ static bool leader_must_wait_for(const struct progress *progress) {
 
 /* Return the highest version that we and all required followers have. */
 static uint64_t leader_replicated_version(const struct partition *partition) {
-    const struct leader *leader = &partition->leader;
     uint64_t version = log_ackable_version(&partition->log);
 
-    for (unsigned i = 0; i < leader->follower_count; i++)
-        if (leader_must_wait_for(&leader->followers[i]))
-            version = min(version, leader->followers[i].match_version);
+    for (unsigned i = 0; i < partition->leader.follower_count; i++)
+        if (leader_must_wait_for(&partition->leader.followers[i]))
+            version =
+                min(version, partition->leader.followers[i].match_version);
     return version;
 }
 
@@ -5008,11 +5012,10 @@ static uint64_t leader_replicated_version(const struct partition *partition) {
  * every replica. Only compaction needs this. We leave out a node whose sync is
  * overdue, because one stuck disk must not make the others fill up. */
 static uint64_t leader_durable_version(const struct partition *partition) {
-    const struct leader *leader = &partition->leader;
     uint64_t version = partition->log.commit_version;
 
-    for (unsigned i = 0; i < leader->follower_count; i++) {
-        const struct progress *progress = &leader->followers[i];
+    for (unsigned i = 0; i < partition->leader.follower_count; i++) {
+        const struct progress *progress = &partition->leader.followers[i];
 
         if (leader_must_wait_for(progress) &&
             !node->peers[progress->slot].report.is_sync_overdue)
@@ -5045,11 +5048,9 @@ static void leader_announce_commit(struct partition *partition) {
  * purpose, so that it can catch a mistake in them. */
 static void leader_assert_replicated(const struct partition *partition,
                                      uint64_t version) {
-    const struct leader *leader = &partition->leader;
-
     assert(log_ackable_version(&partition->log) >= version);
-    for (unsigned i = 0; i < leader->follower_count; i++) {
-        const struct progress *progress = &leader->followers[i];
+    for (unsigned i = 0; i < partition->leader.follower_count; i++) {
+        const struct progress *progress = &partition->leader.followers[i];
 
         if (!progress->is_learner || progress->is_caught_up)
             assert(progress->match_version >= version);
@@ -5181,15 +5182,14 @@ static bool partition_can_join_epoch(const struct partition *partition) {
  * FETCH. The leader wins a tie. */
 static unsigned
 partition_most_up_to_date_replica(const struct partition *partition) {
-    const struct leader *leader = &partition->leader;
     const struct log *log = &partition->log;
     uint64_t best_version = log_is_partial_copy(log) ? 0 : log->last_version;
     unsigned best_slot = node->my_slot;
 
     if (!partition_is_leader(partition))
         return NO_SLOT;
-    for (unsigned i = 0; i < leader->follower_count; i++) {
-        const struct progress *progress = &leader->followers[i];
+    for (unsigned i = 0; i < partition->leader.follower_count; i++) {
+        const struct progress *progress = &partition->leader.followers[i];
 
         /* A replica that we are streaming to has already been compared with
          * us. */
@@ -5220,11 +5220,7 @@ partition_most_up_to_date_replica(const struct partition *partition) {
  * broken log until it is evicted, because the readable part might be the only
  * copy of some records. */
 static bool learner_log_is_broken(const struct partition *partition) {
-    const struct log *log = &partition->log;
-
-    if (partition_is_replica(partition))
-        return false;
-    return log->io_error != 0 || log->is_corrupt;
+    return !partition_is_replica(partition) && log_is_broken(&partition->log);
 }
 
 /* Begin the handshake. If our log is unusable, we ask for the whole log. */
@@ -5473,15 +5469,14 @@ static bool leader_expects_ack(const struct partition *partition,
  * for good and never sends FETCH, promoting a learner is the only way to regain
  * a quorum. */
 static void leader_step(struct partition *partition) {
-    struct leader *leader = &partition->leader;
     bool has_best_log =
         partition_is_active(partition) ||
         partition_most_up_to_date_replica(partition) == node->my_slot;
 
     if (has_best_log)
         partition->is_log_verified = true;
-    for (unsigned i = 0; i < leader->follower_count; i++) {
-        struct progress *progress = &leader->followers[i];
+    for (unsigned i = 0; i < partition->leader.follower_count; i++) {
+        struct progress *progress = &partition->leader.followers[i];
         bool may_send = has_best_log || progress->is_learner;
 
         if (progress->state == PROGRESS_IDLE)
@@ -5528,7 +5523,6 @@ static void follower_step(struct partition *partition) {
 
 /* Assert what must hold for a partition between any two steps. */
 static void partition_check_invariants(const struct partition *partition) {
-    const struct leader *leader = &partition->leader;
     const struct follower *follower = &partition->follower;
     const struct log *log = &partition->log;
 
@@ -5546,8 +5540,8 @@ static void partition_check_invariants(const struct partition *partition) {
         assert(partition_has_joined_epoch(partition) &&
                !partition_is_leader(partition));
 
-    for (unsigned i = 0; i < leader->follower_count; i++) {
-        const struct progress *progress = &leader->followers[i];
+    for (unsigned i = 0; i < partition->leader.follower_count; i++) {
+        const struct progress *progress = &partition->leader.followers[i];
 
         assert(partition_is_leader(partition));
         assert((progress->link == NULL) == (progress->state == PROGRESS_IDLE));
@@ -5628,12 +5622,10 @@ static void handle_leader_message(struct conn *link,
  * the follower repeats the handshake on a new link. */
 static void partition_forget_link(struct partition *partition,
                                   const struct conn *link) {
-    struct leader *leader = &partition->leader;
-
     if (partition->follower.link == link)
         follower_restart(&partition->follower);
-    for (unsigned i = 0; i < leader->follower_count; i++) {
-        struct progress *progress = &leader->followers[i];
+    for (unsigned i = 0; i < partition->leader.follower_count; i++) {
+        struct progress *progress = &partition->leader.followers[i];
 
         if (progress->link == link) {
             progress->state = PROGRESS_IDLE;
@@ -5746,7 +5738,7 @@ static void compaction_start_next(struct compaction *compaction) {
         struct partition *partition = &node->partitions[id];
         const struct log *log = &partition->log;
 
-        if (log->io_error != 0 || log->is_corrupt)
+        if (log_is_broken(log))
             continue;
         if (log->index.live_bytes > node->disk.free_bytes)
             continue; /* The copy would not fit. */
@@ -7798,20 +7790,18 @@ static void read_evaluate(struct log *log, struct request *request) {
     const struct index_entry *entry =
         index_find(&log->index, request->target.hash);
     struct request_outcome *outcome = &request->outcome;
-    bool can_read_disk = !requests_are_over_budget();
 
     request->state = REQUEST_EVALUATED;
     outcome->status = entry != NULL ? 200 : 404;
-    outcome->entry = entry != NULL ? *entry : (struct index_entry){0};
-
-    outcome->version = 0;
+    if (entry != NULL)
+        outcome->entry = *entry;
     if (log->commit_version == log->last_version)
         return;
 
     /* Normally we wait for the key's own record. If the key is absent, any
      * uncommitted record might be its tombstone, so we wait for the whole log.
      * We do the same if we cannot read the record's version right now. */
-    if (entry != NULL && can_read_disk)
+    if (entry != NULL && !requests_are_over_budget())
         outcome->version = log_read_version(log, entry);
     if (outcome->version == 0)
         outcome->version = log->last_version;
@@ -7925,7 +7915,6 @@ static void write_execute(struct partition *partition, struct request *request,
     struct record *record = &payload.record;
 
     request->state = REQUEST_EVALUATED;
-    outcome->version = 0;
     if (!write_payload_decode(body, request->is_from_peer, &payload)) {
         outcome->error = ERR_UNAVAILABLE;
         return;
@@ -8060,7 +8049,6 @@ static void request_forward(struct request *request, unsigned slot) {
 /* Return true if a bulk request should wait, because it would add to a queue on
  * a data link and delay the small requests behind it. */
 static bool bulk_must_wait(const struct partition *partition) {
-    const struct leader *leader = &partition->leader;
     unsigned forwarded_count = 0;
 
     /* Catch-up stops sending when BACKLOG_WINDOW bytes are queued on a link,
@@ -8070,8 +8058,8 @@ static bool bulk_must_wait(const struct partition *partition) {
     size_t queue_max =
         has_priority ? BACKLOG_WINDOW + RECORD_MAX : BACKLOG_WINDOW / 2;
 
-    for (unsigned i = 0; i < leader->follower_count; i++) {
-        const struct conn *link = leader->followers[i].link;
+    for (unsigned i = 0; i < partition->leader.follower_count; i++) {
+        const struct conn *link = partition->leader.followers[i].link;
 
         if (link != NULL && conn_unsent_bytes(link) > queue_max)
             return true;
@@ -8120,8 +8108,9 @@ static void request_execute(struct partition *partition,
         request->is_from_peer
             ? request->origin_body
             : client_encode_request(request->origin, &node->write_buffer);
-    request->outcome.log_generation = partition->log.generation;
-    request->outcome.truncation_count = partition->truncation_count;
+    request->outcome = (struct request_outcome){
+        .log_generation = partition->log.generation,
+        .truncation_count = partition->truncation_count};
     switch (request->kind) {
     case REQUEST_READ:
         read_evaluate(&partition->log, request);
@@ -8282,7 +8271,6 @@ static void request_give_up(const struct partition *partition,
  * retries. */
 static void request_step(struct request *request) {
     struct partition *partition = &node->partitions[request->partition_id];
-    bool is_from_peer = request->is_from_peer;
     bool can_dispatch = node->now >= request->forwarding.retry_at;
 
     if (request_is_invalidated(partition, request)) {
@@ -8291,14 +8279,14 @@ static void request_step(struct request *request) {
             return;
         }
         request->state = REQUEST_NEW;
-        if (is_from_peer)
+        if (request->is_from_peer)
             can_dispatch = false; /* Its body is gone. */
     }
     if (request->state == REQUEST_NEW && can_dispatch)
         request_dispatch(partition, request);
     if (request->origin == NULL)
         return;
-    if (request->state == REQUEST_NEW && is_from_peer) {
+    if (request->state == REQUEST_NEW && request->is_from_peer) {
         request_respond(request, (struct result){.status = STATUS_DECLINED});
         return;
     }
