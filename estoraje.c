@@ -2191,7 +2191,7 @@ static void log_mark_corrupt(struct log *log, uint64_t offset) {
     log->is_corrupt = true;
 }
 
-/* Return true if reading, writing or syncing this log has failed for good. */
+/* Return true if this log has a corrupt record or a lasting I/O error. */
 static bool log_is_broken(const struct log *log) {
     return log->io_error != 0 || log->is_corrupt;
 }
@@ -4183,8 +4183,8 @@ static const char *node_health_text(unsigned slot) {
         return peer->mismatch;
     return peer->has_exited
                ? "is unreachable: its port is closed; start it"
-               : "is unreachable: it has not replied for a second; start it or "
-                 "check the network";
+               : "is unreachable: its heartbeats or its data are not getting "
+                 "through; start it or check the network";
 }
 
 /* Write what is wrong with an unreachable peer and what to do about it. */
@@ -4212,20 +4212,18 @@ static void peer_announce_health(unsigned slot) {
  * to reject writes that a replica has no space for, and to avoid transferring
  * leadership to a node that declines it. The rest is for operators. */
 
-/* Store the latest report of a peer or of this node. */
-static void report_store(unsigned slot, const struct node_report *report) {
+/* Store the latest report of a peer or of this node, and log any change in the
+ * state of that node's disk. */
+static void report_store(unsigned slot, struct node_report report) {
     struct node_report *stored = &node->peers[slot].report;
+    bool has_changed = strcmp(report.disk_problem, stored->disk_problem) != 0;
+    bool has_problem = report.disk_problem[0] != '\0';
 
-    if (slot != NO_SLOT &&
-        strcmp(report->disk_problem, stored->disk_problem) != 0) {
-        if (report->disk_problem[0] != '\0')
-            server_log("warning", "the disk of node %s %s", member_name(slot),
-                       report->disk_problem);
-        else
-            server_log("info", "the disk of node %s is healthy again",
-                       member_name(slot));
-    }
-    *stored = *report;
+    if (has_changed && slot != NO_SLOT)
+        server_log(has_problem ? "warning" : "info", "the disk of node %s %s",
+                   member_name(slot),
+                   has_problem ? report.disk_problem : "is healthy again");
+    *stored = report;
 }
 
 /* Recompute this node's report. */
@@ -4254,7 +4252,7 @@ static void report_refresh(void) {
                      log->io_error != 0 ? strerror(log->io_error)
                                         : "corrupt record");
     }
-    report_store(node->my_slot, &report);
+    report_store(node->my_slot, report);
 }
 
 /* Append a report as one string, including its NUL. */
@@ -4340,13 +4338,13 @@ static void handle_heartbeat(struct conn *link, const struct message *message) {
 static void handle_heartbeat_reply(struct conn *link,
                                    const struct message *message) {
     struct peer *peer = &node->peers[link->remote.slot];
-    struct node_report report = report_parse(message->body);
 
     peer_note_reply(peer);
+    report_store(link->remote.slot, report_parse(message->body));
 
     /* Every reply that reports an overdue sync adds a penalty, so the peer is
      * on probation within a second. */
-    if (report.is_sync_overdue)
+    if (peer->report.is_sync_overdue)
         peer_penalize(peer);
     if (message->heartbeat.grants_lease) {
         uint64_t expiry = message->heartbeat.sent_at + LEASE_MS;
@@ -4354,7 +4352,6 @@ static void handle_heartbeat_reply(struct conn *link,
         /* Replies on different links can overtake each other. */
         peer->lease_held_until = max(peer->lease_held_until, expiry);
     }
-    report_store(link->remote.slot, &report);
     peer_exchange_views(link, message->heartbeat.view_number);
 }
 
@@ -4962,7 +4959,6 @@ static void handle_ack(struct conn *link, const struct message *message) {
     struct partition *partition = &node->partitions[message->partition_id];
     struct progress *progress =
         leader_find_progress(&partition->leader, link->remote.slot);
-    const struct log *log = &partition->log;
 
     partition_schedule(partition);
     if (message->epoch != partition->replicas->epoch)
@@ -4985,8 +4981,8 @@ static void handle_ack(struct conn *link, const struct message *message) {
      * has synced its initial copy. Until the epoch is active, we must assume
      * that any record in our log may be committed. */
     uint64_t required_version = partition_is_active(partition)
-                                    ? log->commit_version
-                                    : log->last_version;
+                                    ? partition->log.commit_version
+                                    : partition->log.last_version;
     if (progress->match_version >= required_version &&
         progress->synced_version >= progress->catch_up_version)
         progress->is_caught_up = true;
@@ -5028,19 +5024,18 @@ static uint64_t leader_durable_version(const struct partition *partition) {
 
 /* Send COMMIT to the followers. Learners need it too, in order to compact. */
 static void leader_announce_commit(struct partition *partition) {
-    struct leader *leader = &partition->leader;
     struct message message = partition_message(partition, MESSAGE_COMMIT);
 
     message.commit.version = partition->log.commit_version;
     message.commit.durable_version = partition->durable_version;
     message.commit.sync_request_version = partition->sync_request_version;
-    for (unsigned i = 0; i < leader->follower_count; i++) {
-        const struct progress *progress = &leader->followers[i];
+    for (unsigned i = 0; i < partition->leader.follower_count; i++) {
+        const struct progress *progress = &partition->leader.followers[i];
 
         if (progress->state == PROGRESS_STREAMING)
             message_send(progress->link, &message);
     }
-    leader->is_commit_announced = true;
+    partition->leader.is_commit_announced = true;
 }
 
 /* Rules 1, 2 and 5. Assert that every replica, and every learner that may be
@@ -5110,7 +5105,6 @@ static void handle_commit(struct partition *partition,
  * leases must be valid at some moment after the request has arrived. So we read
  * the clock, since node->now may be from before a pause. */
 static bool partition_can_serve(const struct partition *partition) {
-    const struct replica_set *replicas = partition->replicas;
     const struct log *log = &partition->log;
     uint64_t now = now_ms();
 
@@ -5120,8 +5114,8 @@ static bool partition_can_serve(const struct partition *partition) {
     /* We may be in the middle of repairing our log. */
     if (!log->is_indexed || log->last_version < log->commit_version)
         return false;
-    for (unsigned rank = 0; rank < replicas->count; rank++) {
-        unsigned slot = replicas->slots[rank];
+    for (unsigned rank = 0; rank < partition->replicas->count; rank++) {
+        unsigned slot = partition->replicas->slots[rank];
 
         if (slot != node->my_slot && now >= node->peers[slot].lease_held_until)
             return false;
@@ -5146,8 +5140,6 @@ static struct progress *leader_add_follower(struct partition *partition,
 
 /* Forget the previous epoch, and start waiting to join the new one. */
 static void partition_begin_epoch(struct partition *partition) {
-    const struct replica_set *replicas = partition->replicas;
-
     partition->leader = (struct leader){0};
     partition->follower = (struct follower){0};
     partition->durable_version = 0;
@@ -5155,8 +5147,8 @@ static void partition_begin_epoch(struct partition *partition) {
     partition_set_state(partition, PARTITION_WAITING);
     if (!partition_is_leader(partition))
         return;
-    for (unsigned rank = 1; rank < replicas->count; rank++)
-        leader_add_follower(partition, replicas->slots[rank]);
+    for (unsigned rank = 1; rank < partition->replicas->count; rank++)
+        leader_add_follower(partition, partition->replicas->slots[rank]);
 }
 
 /* Rules 4 and 8. Return true if no node can still use a lease from us to serve
@@ -5242,8 +5234,11 @@ static void follower_send_fetch(struct partition *partition) {
     message_send(link, &message);
 }
 
-/* Return true if we can accept this FETCH from the node in `slot` now. */
-static bool leader_can_accept_fetch(struct partition *partition, unsigned slot,
+/* Return true if we can accept a FETCH from the node in `slot` now. `progress`
+ * is NULL if we have no record of that node yet. */
+static bool leader_can_accept_fetch(const struct partition *partition,
+                                    unsigned slot,
+                                    const struct progress *progress,
                                     const struct message *message) {
     if (message->epoch != partition->replicas->epoch)
         return false;
@@ -5255,14 +5250,11 @@ static bool leader_can_accept_fetch(struct partition *partition, unsigned slot,
     bool is_learner = !replica_set_contains(partition->replicas, slot);
     if (is_learner && !partition->is_log_verified)
         return false;
-
-    const struct progress *progress =
-        leader_find_progress(&partition->leader, slot);
     if (progress == NULL)
         return partition->leader.follower_count < FOLLOWERS_MAX;
 
-    /* Rule 5. A FETCH for less than the follower has acknowledged means that it
-     * is about to discard a broken log. We do not allow that once it has caught
+    /* Rule 5. A follower that fetches from before its last ACK is about to
+     * discard a broken log. We do not allow that once the follower has caught
      * up, because we may already have proposed a view that promotes it. */
     bool has_regressed = message->fetch.last_version < progress->match_version;
     return !(progress->is_caught_up && has_regressed);
@@ -5272,9 +5264,10 @@ static bool leader_can_accept_fetch(struct partition *partition, unsigned slot,
 static void handle_fetch(struct conn *link, const struct message *message) {
     struct partition *partition = &node->partitions[message->partition_id];
     unsigned slot = link->remote.slot;
+    struct progress *progress = leader_find_progress(&partition->leader, slot);
     uint64_t version = message->fetch.last_version;
 
-    if (!leader_can_accept_fetch(partition, slot, message)) {
+    if (!leader_can_accept_fetch(partition, slot, progress, message)) {
         struct message retry = partition_message(partition, MESSAGE_RETRY);
 
         /* Our epoch may differ, and the sender accepts only its own. */
@@ -5282,7 +5275,6 @@ static void handle_fetch(struct conn *link, const struct message *message) {
         message_send(link, &retry);
         return;
     }
-    struct progress *progress = leader_find_progress(&partition->leader, slot);
     if (progress == NULL)
         progress = leader_add_follower(partition, slot);
 
@@ -8051,9 +8043,10 @@ static void request_forward(struct request *request, unsigned slot) {
 static bool bulk_must_wait(const struct partition *partition) {
     unsigned forwarded_count = 0;
 
-    /* Catch-up stops sending when BACKLOG_WINDOW bytes are queued on a link,
-     * and bulk requests stop at queue_max. Whichever stops later starves the
-     * other, so queue_max alternates between a higher and a lower value. */
+    /* Catch-up and bulk requests compete for a link. Catch-up pauses when
+     * BACKLOG_WINDOW bytes are queued, and bulk requests pause at queue_max.
+     * The one with the higher limit would starve the other. So queue_max
+     * alternates between a higher and a lower value, and the two take turns. */
     bool has_priority = node->now / BULK_PHASE_MS % 2 == 1;
     size_t queue_max =
         has_priority ? BACKLOG_WINDOW + RECORD_MAX : BACKLOG_WINDOW / 2;
@@ -8127,7 +8120,6 @@ static void request_execute(struct partition *partition,
 /* Try to execute or forward a NEW request. It is forwarded at most one hop. */
 static void request_dispatch(struct partition *partition,
                              struct request *request) {
-    const struct replica_set *replicas = partition->replicas;
     bool belongs_here = request_belongs_here(partition, request);
     bool uses_links = !belongs_here || request->kind == REQUEST_WRITE;
 
@@ -8141,10 +8133,11 @@ static void request_dispatch(struct partition *partition,
     } else if (!request->is_from_peer) {
         /* A read tries each replica in turn, starting with the leader. */
         unsigned attempt = request->forwarding.attempts++;
-        unsigned rank =
-            request->kind == REQUEST_READ ? attempt % replicas->count : 0;
+        unsigned rank = request->kind == REQUEST_READ
+                            ? attempt % partition->replicas->count
+                            : 0;
 
-        request_forward(request, replicas->slots[rank]);
+        request_forward(request, partition->replicas->slots[rank]);
     }
 }
 
