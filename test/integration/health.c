@@ -202,8 +202,10 @@ static void test_node_on_probation_stays_out_until_it_is_needed(void **state) {
     server_kill(b);
     wait_for_partitions_on_c(PARTITIONS);
     keys_write_eventually(a);
-    check(!has_logged(a, "node c is healthy again"),
-          "c was promoted only after its probation");
+
+    /* Node c was promoted although its probation has not ended. */
+    server_wait_response(a, "/_ready", 200, "degraded: node c is slow",
+                         TIMEOUT_MS);
 }
 
 /* Heartbeats are small, so they still arrive. The node is taken back whenever
