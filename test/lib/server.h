@@ -177,7 +177,7 @@ static inline bool server_sees_stable_cluster(const struct server *s,
     int status = client_request_text(&c, "GET", "/_cluster_status", NULL);
     bool is_stable = status == 200 && number_after(c.body, "\"moving\"") == 0 &&
                      text_count(c.body, "\"Ready\"") == node_count &&
-                     text_count(c.body, "true") == node_count;
+                     text_count(c.body, "\"alive\":true") == node_count;
 
     client_free(&c);
     return is_stable;
