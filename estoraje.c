@@ -8565,13 +8565,13 @@ static void respond(struct conn *conn, unsigned status,
 /* Respond with an error status and one line of text. */
 static void respond_message(struct conn *conn, unsigned status,
                             struct slice message) {
-    struct client *client = &conn->client;
+    struct buf *body = &conn->client.response_body;
 
     if (status == 503)
-        buf_add_text(&client->response_headers, "Retry-After: 1\r\n");
-    client->response_body.len = 0; /* A listing may have failed halfway. */
-    buf_add_slice(&client->response_body, message);
-    buf_add_text(&client->response_body, "\n");
+        buf_add_text(&conn->client.response_headers, "Retry-After: 1\r\n");
+    body->len = 0; /* A listing may have failed halfway. */
+    buf_add_slice(body, message);
+    buf_add_text(body, "\n");
     respond(conn, status, "text/plain");
 }
 
@@ -9056,12 +9056,11 @@ static void render_member_address(struct buf *out, unsigned slot) {
                member->port, member_public_status(slot));
 }
 
-/* Render a JSON array with one element for each member. */
+/* Render the elements of a JSON array, one for each member. */
 static void render_members(struct buf *out,
                            void (*render)(struct buf *, unsigned slot)) {
     const char *separator = "";
 
-    buf_add_text(out, "[");
     for (unsigned slot = 0; slot < NODES_MAX; slot++) {
         if (!member_exists(&node->view->members[slot]))
             continue;
@@ -9069,7 +9068,6 @@ static void render_members(struct buf *out,
         render(out, slot);
         separator = ",";
     }
-    buf_add_text(out, "]");
 }
 
 static void render_cluster_status(struct buf *out) {
@@ -9082,11 +9080,11 @@ static void render_cluster_status(struct buf *out) {
             moving_count++;
     buf_printf(out,
                "{\"name\":\"%s\",\"epoch\":%" PRIu64 ",\"replicas\":%u,"
-               "\"partitions\":%u,\"moving\":%u,\"nodes\":",
+               "\"partitions\":%u,\"moving\":%u,\"nodes\":[",
                node->flags.name, view->number, view->cluster.replication_factor,
                node->partition_count, moving_count);
     render_members(out, render_member_status);
-    buf_add_text(out, ",\"leaders\":[");
+    buf_add_text(out, "],\"leaders\":[");
     for (unsigned i = 0; i < node->partition_count; i++)
         buf_printf(out, "%s\"%s\"", i > 0 ? "," : "",
                    member_name(view->replica_sets[i].slots[0]));
@@ -9094,8 +9092,9 @@ static void render_cluster_status(struct buf *out) {
 }
 
 static void render_discovery(struct buf *out) {
+    buf_add_text(out, "[");
     render_members(out, render_member_address);
-    buf_add_text(out, "\n");
+    buf_add_text(out, "]\n");
 }
 
 static void render_discovery_plain(struct buf *out) {
