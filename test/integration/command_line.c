@@ -53,6 +53,25 @@ static void test_invalid_value_is_a_usage_error(void **state) {
     check_usage_error("-sync often", "sync");
     check_usage_error("-etcd nonsense", "etcd");
     check_usage_error("-initialCluster nonsense", "initialCluster");
+    check_usage_error("-join nonsense", "join");
+}
+
+static void test_cluster_flags_exclude_each_other(void **state) {
+    (void)state;
+    check_usage_error("-join http://127.0.0.1:8 -etcd http://127.0.0.1:9",
+                      "combined");
+    check_usage_error("-join http://127.0.0.1:8 "
+                      "-initialCluster node1=http://127.0.0.1:9",
+                      "combined");
+    check_usage_error("-etcd http://127.0.0.1:8 "
+                      "-initialCluster node1=http://127.0.0.1:9",
+                      "combined");
+}
+
+static void test_founder_must_be_listed_in_initial_cluster(void **state) {
+    (void)state;
+    check_usage_error("-initialCluster other=http://127.0.0.1:9", "-join");
+    check_usage_error("-add", "-initialCluster");
 }
 
 /* Standard error is a file here, and the shell writes to it after the node. */
@@ -80,7 +99,7 @@ static void check_help(const char *flag) {
         "-name",       "-host",  "-listen",  "-port",           "-peerPort",
         "-dataPath",   "-etcd",  "-add",     "-initialCluster", "-replicas",
         "-partitions", "-zone",  "-sync",    "-maxValue",       "-secretFile",
-        "-dump",       "-debug", "-salvage",
+        "-dump",       "-debug", "-salvage", "-join",
     };
     static const char *const defaults[] = {"node1", "127.0.0.1", "8000", "9000",
                                            "256",   "second",    "8G"};
@@ -230,6 +249,8 @@ int main(void) {
         isolated_test(test_stray_argument_is_a_usage_error),
         isolated_test(test_missing_value_is_a_usage_error),
         isolated_test(test_invalid_value_is_a_usage_error),
+        isolated_test(test_cluster_flags_exclude_each_other),
+        isolated_test(test_founder_must_be_listed_in_initial_cluster),
         isolated_test(test_error_is_not_overwritten_by_later_output),
         isolated_test(test_help_lists_flags_and_defaults),
         isolated_test(test_version_names_the_format_and_protocol),

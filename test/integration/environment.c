@@ -93,7 +93,9 @@ static void test_node_under_nohup_ignores_sighup(void **state) {
 static void test_unreachable_host_is_rejected(void **state) {
     static const char *const flags[] = {
         "-host 0.0.0.0",
-        "-etcd http://10.9.8.7:2379 -listen 0.0.0.0",
+        "-host ::",
+        "-join http://10.9.8.7:8000 -listen 0.0.0.0",
+        "-join http://10.9.8.7:8000 -host 10.9.8.6 -listen 127.0.0.1",
         "-name a -initialCluster a=http://10.9.8.7:2380,b=http://10.9.8.6:2380",
     };
     struct command_result result;
@@ -138,6 +140,40 @@ static void test_default_host_also_listens_on_ipv6_loopback(void **state) {
     run_command(&curl, "curl -sS --globoff http://[::1]:%d/", node->port);
     check(curl.exit_code == 0, "%s", curl.err);
     server_stop(node);
+}
+
+static void check_serves_both_families(const struct server *node) {
+    struct command_result curl;
+
+    run_command(&curl,
+                "curl -fsS http://127.0.0.1:%d/_ready && "
+                "curl -fsS --globoff http://[::1]:%d/_ready",
+                node->port, node->port);
+    check(curl.exit_code == 0, "%s: %s", node->name, curl.err);
+}
+
+/* The nodes and their sidecars reach each other only over IPv6. */
+static void test_wildcard_listen_address_serves_both_families(void **state) {
+    char founders[MAX_PATH];
+
+    (void)state;
+    require_ipv6();
+    struct server *a = server_new_wrapped("a", NO_WRAPPER);
+    struct server *b = server_new_wrapped("b", NO_WRAPPER);
+    snprintf(founders, sizeof founders, "a=http://[::1]:%d,b=http://[::1]:%d",
+             port_reserve_pair(), port_reserve_pair());
+    server_add_args(a, "-host ::1 -listen 0.0.0.0 -initialCluster '%s'",
+                    founders);
+    server_add_args(b, "-host ::1 -listen :: -initialCluster '%s'", founders);
+    server_start(a);
+    server_start(b);
+
+    server_wait_log(a, "ready http");
+    server_wait_log(b, "ready http");
+    check_serves_both_families(a);
+    check_serves_both_families(b);
+    wait_until(server_sees_stable_cluster(a, 2), TIMEOUT_MS,
+               "the nodes do not form a cluster");
 }
 
 /* ---- curl */
@@ -222,6 +258,7 @@ int main(void) {
         isolated_test(test_unreachable_host_is_rejected),
         isolated_test(test_hostname_that_resolves_to_loopback_is_rejected),
         isolated_test(test_default_host_also_listens_on_ipv6_loopback),
+        isolated_test(test_wildcard_listen_address_serves_both_families),
         isolated_test(test_listing_accepts_a_form_encoded_prefix),
         isolated_test(test_cluster_ignores_wall_clock_and_environment),
     };

@@ -4,8 +4,6 @@
 
 #include "../../ring.c"
 
-#define AUTHORIZATION "Authorization: Bearer " CLUSTER_SECRET "\r\n"
-
 enum {
     DEFAULT_PARTITIONS = 256,
     DEFAULT_REPLICAS = 3,
@@ -145,9 +143,7 @@ static void test_join_and_decommission_cause_no_errors(void **state) {
 
     print_step("node4 and node5 join");
     for (int node = NODE4; node <= NODE5; node++) {
-        node_create(node);
-        server_add_args(nodes[node], "-add -initialCluster %s",
-                        initial_cluster);
+        sidecar_cluster_add(node);
         node_start(node);
         server_wait_ready(nodes[node]);
         workload_set_target(node, true);
@@ -172,39 +168,30 @@ static void test_removal_requires_the_secret(void **state) {
     check_removal(NODE1, "node2", "", "Authorization: Bearer open\r\n", 403);
 }
 
-/* Decommission NODE2 or NODE3, unless an earlier test has done so, and return
- * the one that remains. The one with the lower slot leaves, so the next node to
- * join gets a slot before that of the remaining one. */
-static int shrink_to_two_nodes(void) {
-    if (cluster_running_count() == INITIAL_NODES) {
-        struct client c = fetch_cluster_status(NODE1);
-        bool node2_is_first = strstr(c.body, "node2") < strstr(c.body, "node3");
-        int leaving = node2_is_first ? NODE2 : NODE3;
-
-        client_free(&c);
-        check_removal(NODE1, nodes[leaving]->name, "", AUTHORIZATION, 202);
-        wait_for_departure(leaving);
-    }
-    return node_is_running(NODE2) ? NODE2 : NODE3;
+/* Decommission NODE3, unless an earlier test has done so. */
+static void shrink_to_two_nodes(void) {
+    if (!node_is_running(NODE3))
+        return;
+    check_removal(NODE1, "node3", "", AUTHORIZATION, 202);
+    wait_for_departure(NODE3);
 }
 
 /* Removing one of two replicas while it is down could lose data, so it takes
- * ?force. By then, a replacement with the same name has joined. The request
- * must remove the lost node, although the replacement has the lower slot. */
+ * ?force. Until then, an empty directory cannot take over the node's name,
+ * because the real disk may simply not be mounted. */
 static void test_lost_replica_is_removed_only_by_force(void **state) {
-    int lost = shrink_to_two_nodes();
-    const char *name = nodes[lost]->name;
-
     (void)state;
-    node_kill(lost);
-    server_wait_response(nodes[NODE1], "/sample/1", 503, name, TIMEOUT_MS);
-    wait_until(request_removal(NODE1, name, "", AUTHORIZATION) == 409,
-               TIMEOUT_MS, "removing %s without ?force is not rejected", name);
+    shrink_to_two_nodes();
+    node_kill(NODE2);
+    server_wait_response(nodes[NODE1], "/sample/1", 503, "node2", TIMEOUT_MS);
+    check_removal(NODE1, "node2", "", AUTHORIZATION, 409);
 
-    node_erase_data(lost);
-    node_start(lost);
-    wait_for_status_count(name, 2);
-    check_removal(NODE1, name, "?force", AUTHORIZATION, 202);
+    node_erase_data(NODE2);
+    node_start(NODE2);
+    server_wait_response(nodes[NODE2], "/_ready", 503, "mount", TIMEOUT_MS);
+    wait_for_status_count("node2", 1);
+
+    check_removal(NODE1, "node2", "?force", AUTHORIZATION, 202);
     cluster_wait_stable();
     check(sample_keys_read(NODE1), "the surviving replica lost data");
 }
@@ -214,12 +201,12 @@ static void test_lost_replica_is_removed_only_by_force(void **state) {
 static void test_data_stays_if_every_node_is_decommissioned(void **state) {
     /* Partitions begin to move when the view has been unchanged for 500 ms. */
     enum { OBSERVATION_MS = 1000 };
-    int other = shrink_to_two_nodes();
 
     (void)state;
+    shrink_to_two_nodes();
     server_kill(etcd);
-    check_removal(other, "node1", "", AUTHORIZATION, 202);
-    check_removal(NODE1, nodes[other]->name, "", AUTHORIZATION, 202);
+    check_removal(NODE2, "node1", "", AUTHORIZATION, 202);
+    check_removal(NODE1, "node2", "", AUTHORIZATION, 202);
     etcd_start();
     wait_for_status_count("Leaving", 2);
 

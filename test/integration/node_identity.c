@@ -148,12 +148,44 @@ static void test_copy_or_original_exits_if_both_run(void **state) {
     workload_finish();
 }
 
+/* ---- A second node with the same name */
+
+/* The second node has an empty directory, and it starts while the real one is
+ * down for a restart. It must wait for a few seconds before it takes the name,
+ * even though the real node has been evicted from all partitions. */
+static void test_name_of_a_restarting_node_is_not_taken_over(void **state) {
+    enum { RESTART_MS = 1000 };
+    struct server *second = server_new("second");
+
+    (void)state;
+    node_kill(NODE3);
+    second->port = port_reserve_pair();
+    server_add_args(second, "-name node3 -port %d -peerPort 0", second->port);
+    server_add_args(second, "-etcd %s -secretFile %s", etcd_url, secret_path);
+    server_start(second);
+    server_wait_response(second, "/_health", 200, "", TIMEOUT_MS);
+    sleep_ms(RESTART_MS);
+
+    /* A paused node does not count the time, so a slow start does no harm. */
+    server_pause(second);
+    node_start(NODE3);
+    server_wait_ready(nodes[NODE3]);
+    server_resume(second);
+
+    struct server *exited = wait_for_one_to_exit(nodes[NODE3], second);
+    check(exited == second, "the real node has exited");
+    check(server_has_logged(second, "-name"), "the error does not name -name");
+    cluster_wait_stable();
+    check(sample_keys_read(NODE3), "cannot read the sample keys");
+}
+
 int main(void) {
     const struct CMUnitTest tests[] = {
         external_etcd_test(test_standalone_node_founds_a_cluster_with_its_data),
         external_etcd_test(test_standalone_node_with_data_cannot_join),
         external_etcd_test(test_name_of_a_live_node_cannot_be_reused),
         external_etcd_test(test_cluster_member_cannot_run_standalone),
+        external_etcd_test(test_name_of_a_restarting_node_is_not_taken_over),
         external_etcd_test(test_copy_cannot_start_under_another_name),
         external_etcd_test(test_copy_or_original_exits_if_both_run),
     };

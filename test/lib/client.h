@@ -1,5 +1,5 @@
 /*
- * A blocking HTTP/1.1 client for servers on 127.0.0.1.
+ * A blocking HTTP/1.1 client for servers on a loopback address.
  *
  * Most tests only need client_request() and client_request_text(). Tests of the
  * protocol itself send raw bytes with client_send() and then call
@@ -54,6 +54,18 @@ static inline struct sockaddr_in loopback_address(int port) {
                                 .sin_addr.s_addr = htonl(INADDR_LOOPBACK)};
 }
 
+/* The address that all clients connect to. */
+static char client_host[INET_ADDRSTRLEN] = "127.0.0.1";
+
+/* Switch to a loopback address that no other test program uses, because it is
+ * derived from our process id. Nodes must then get it as their -host. */
+static inline void client_use_private_host(void) {
+    enum { FIRST_HOST = 0x7f800000 }; /* This is 127.128.0.0. */
+    struct in_addr address = {htonl(FIRST_HOST + (uint32_t)getpid())};
+
+    inet_ntop(AF_INET, &address, client_host, sizeof client_host);
+}
+
 /* Return a client that connects when it makes its first request. */
 static inline struct client client_make(int port) {
     return (struct client){.fd = -1,
@@ -87,6 +99,7 @@ static inline bool client_connect(struct client *c) {
                               .tv_usec = c->timeout_ms % 1000 * 1000};
     int enable = 1;
 
+    inet_pton(AF_INET, client_host, &address.sin_addr);
     client_disconnect(c);
     c->fd = socket(AF_INET, SOCK_STREAM, 0);
     if (c->fd < 0)

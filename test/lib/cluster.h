@@ -13,6 +13,7 @@
 #include "network.h"
 
 #define CLUSTER_SECRET "open-sesame"
+#define AUTHORIZATION  "Authorization: Bearer " CLUSTER_SECRET "\r\n"
 
 /* Indexes into `nodes`. The nodes are named "node1", "node2" and so on. */
 enum { NODE1, NODE2, NODE3, NODE4, NODE5 };
@@ -65,10 +66,7 @@ static inline bool node_is_running(int node) {
     return relays[node].is_open;
 }
 
-/* ---- Data directories. These functions leave the files of an etcd sidecar in
- * place, because an etcd member that has lost them cannot rejoin by itself. */
-
-#define FIND_NODE_FILES "find . -mindepth 1 -maxdepth 1 ! -name etcd"
+/* ---- Data directories */
 
 /* Run a shell script in a node's data directory. $backup names a directory that
  * the script may use for a copy. */
@@ -82,12 +80,11 @@ static inline void node_run_script(int node, const char *script) {
 }
 
 static inline void node_erase_data(int node) {
-    node_run_script(node, "rm -r $(" FIND_NODE_FILES ")");
+    node_run_script(node, "rm -r ./*");
 }
 
 static inline void node_back_up_data(int node) {
-    node_run_script(node,
-                    "mkdir -p $backup; cp -r $(" FIND_NODE_FILES ") $backup");
+    node_run_script(node, "cp -r . $backup");
 }
 
 static inline void node_restore_data(int node) {
@@ -173,6 +170,7 @@ static inline bool cluster_is_stable(void) {
     return true;
 }
 
+/* Wait until the cluster is ready for the next failure. */
 static inline void cluster_wait_stable(void) {
     for (int node = 0; node < MAX_NODES; node++) {
         if (node_is_running(node))
@@ -180,6 +178,10 @@ static inline void cluster_wait_stable(void) {
     }
     wait_until(cluster_is_stable(), STABLE_TIMEOUT_MS,
                "the cluster does not become stable");
+    for (int node = 0; node < MAX_NODES && etcd == NULL; node++) {
+        if (node_is_running(node))
+            server_wait_sidecars(nodes[node]);
+    }
 }
 
 /* A cmocka teardown function that discards the cluster. */
@@ -195,22 +197,38 @@ static inline int cluster_teardown(void **state) {
 /* ---- Three nodes with etcd sidecars */
 
 static char initial_cluster[256]; /* The value of -initialCluster. */
-static int sidecar_client_ports[INITIAL_NODES];
+static int sidecar_client_ports[MAX_NODES];
+
+/* Reserve ports for a node's sidecar. Return its entry for -initialCluster,
+ * which is valid until the next call. */
+static inline const char *sidecar_reserve_ports(int node) {
+    static char entry[64];
+    int peer_port = port_reserve_pair();
+
+    sidecar_client_ports[node] = peer_port - 1;
+    snprintf(entry, sizeof entry, "node%d=http://%s:%d", node + 1, RELAY_HOST,
+             peer_port);
+    return entry;
+}
 
 static inline void sidecar_cluster_create(void) {
     char *end = initial_cluster;
 
-    for (int node = 0; node < INITIAL_NODES; node++) {
-        int peer_port = port_reserve_pair();
-
-        sidecar_client_ports[node] = peer_port - 1;
-        end += sprintf(end, "%snode%d=http://127.0.0.1:%d", node > 0 ? "," : "",
-                       node + 1, peer_port);
-    }
+    for (int node = 0; node < INITIAL_NODES; node++)
+        end += sprintf(end, "%s%s", node > 0 ? "," : "",
+                       sidecar_reserve_ports(node));
     for (int node = 0; node < INITIAL_NODES; node++) {
         node_create(node);
         server_add_args(nodes[node], "-initialCluster %s", initial_cluster);
     }
+}
+
+/* Create a node that will join the cluster. With -join, the node would choose
+ * its own etcd ports, and another test program might choose the same ones. */
+static inline void sidecar_cluster_add(int node) {
+    node_create(node);
+    server_add_args(nodes[node], "-add -initialCluster %s,%s", initial_cluster,
+                    sidecar_reserve_ports(node));
 }
 
 /* A cmocka setup function. Create the cluster, or else bring back the nodes

@@ -196,6 +196,44 @@ static inline void server_wait_response(const struct server *s,
     client_free(&c);
 }
 
+/* Return true if a server has logged `text` since its latest start. */
+static inline bool server_has_logged(const struct server *s, const char *text) {
+    char *log = server_log(s);
+    bool is_found = strstr(log, text) != NULL;
+
+    free(log);
+    return is_found;
+}
+
+static inline void server_wait_log(const struct server *s, const char *text) {
+    wait_until(server_has_logged(s, text), TIMEOUT_MS, "%s did not log \"%s\"",
+               s->name, text);
+}
+
+/* Return true if a node reports no problem with etcd, and all etcd members that
+ * it lists are healthy. We ask each member ourselves, because a node takes a
+ * few seconds to notice that a member has failed. */
+static inline bool server_has_healthy_sidecars(const struct server *s) {
+    struct client c = client_make(s->port);
+    bool is_healthy = client_request_text(&c, "GET", "/_ready", NULL) == 200 &&
+                      strstr(c.body, "etcd") == NULL &&
+                      client_request_text(&c, "GET", "/_etcd", NULL) == 200;
+
+    for (char *url = c.body; is_healthy && url != NULL;
+         url = strchr(url + 1, ',')) {
+        int port = (int)number_after(strstr(url, "//"), ":");
+
+        is_healthy = request_status(port, "GET", "/health") == 200;
+    }
+    client_free(&c);
+    return is_healthy;
+}
+
+static inline void server_wait_sidecars(const struct server *s) {
+    wait_until(server_has_healthy_sidecars(s), TIMEOUT_MS,
+               "the etcd members that %s lists are not all healthy", s->name);
+}
+
 /* Print the last lines of every server's log to standard error. */
 static inline void servers_print_logs(void) {
     for (size_t i = 0; i < server_table.count; i++) {

@@ -34,18 +34,24 @@ static inline void server_start_and_wait(struct server *node) {
                2 * TIMEOUT_MS, "%s does not become ready", node->name);
 }
 
-/* Start a cluster with etcd sidecars. The first node founds it, and the others
- * join one at a time. Every node also gets `flags`. */
+/* Start a cluster whose founders are `nodes`, and wait until it is stable. Every
+ * node also gets `flags`. */
 static inline void servers_start_cluster(struct server **nodes, size_t count,
                                          const char *flags) {
-    int etcd_peer_port = port_reserve_pair();
+    char founders[MAX_COMMAND];
+    char *end = founders;
 
+    for (size_t i = 0; i < count; i++)
+        end += sprintf(end, "%s%s=http://127.0.0.1:%d", i > 0 ? "," : "",
+                       nodes[i]->name, port_reserve_pair());
     for (size_t i = 0; i < count; i++) {
-        server_add_args(nodes[i], "%s -initialCluster %s=http://127.0.0.1:%d",
-                        flags, nodes[0]->name, etcd_peer_port);
-        if (i > 0)
-            server_add_args(nodes[i], "-add");
-        server_start_and_wait(nodes[i]);
+        server_add_args(nodes[i], "%s -initialCluster %s", flags, founders);
+        server_start(nodes[i]);
+    }
+    for (size_t i = 0; i < count; i++) {
+        wait_until(server_sees_stable_cluster(nodes[i], count), 2 * TIMEOUT_MS,
+                   "%s does not see a stable cluster", nodes[i]->name);
+        server_wait_sidecars(nodes[i]);
     }
 }
 
