@@ -4855,6 +4855,10 @@ static int leader_append(struct partition *partition, struct record *record) {
     node->disk.free_bytes -= min(node->disk.free_bytes, record->encoded.len);
     leader_replicate(partition, record->encoded);
     leader_advance_commit(partition); /* We may be the only replica. */
+
+    /* partition_step() starts one sync for all records of this iteration. */
+    if (node->sync_always)
+        partition_schedule(partition);
     return 0;
 }
 
@@ -4887,10 +4891,12 @@ static void leader_replicate(struct partition *partition, struct slice record) {
     for (unsigned i = 0; i < partition->leader.follower_count; i++) {
         struct progress *progress = &partition->leader.followers[i];
 
-        if (progress->state != PROGRESS_STREAMING ||
-            progress->next_offset != offset)
+        if (progress->state != PROGRESS_STREAMING)
             continue;
-        if (conn_unsent_bytes(progress->link) <= LINK_QUEUE_MAX)
+        if (progress->next_offset != offset ||
+            conn_unsent_bytes(progress->link) > LINK_QUEUE_MAX)
+            partition_schedule(partition);
+        else
             leader_send_append(partition, progress, record);
     }
 }

@@ -1,0 +1,95 @@
+/*
+ * No write waits for a timer tick. A delay of one tick is too short for a timed
+ * test to detect reliably, so these tests call the server's functions. They
+ * append a record, and then step only the partitions that have been scheduled.
+ */
+#define main estoraje_main
+#include "../../estoraje.c"
+#undef main
+
+#include <setjmp.h>
+
+#include <cmocka.h>
+
+static const struct replica_set only_us = {7, 1, {0}};
+static struct partition partition;
+
+/* Make this node the leader of one active partition with an unnamed log. */
+static int set_up_leader(void **state) {
+    static struct node local_node;
+    char path[] = "/tmp/estoraje-wakeups-XXXXXX";
+
+    (void)state;
+    node = &local_node;
+    memset(node, 0, sizeof *node);
+    node->partitions = &partition;
+    node->partition_count = 1;
+    partition = (struct partition){.replicas = &only_us,
+                                   .state = PARTITION_ACTIVE,
+                                   .is_log_verified = true};
+    log_init(&partition.log, 0, "log");
+    partition.log.fd = mkstemp(path);
+    partition.log.size = LOG_HEADER_SIZE;
+    unlink(path);
+    return pipe(node->workers.job_pipe);
+}
+
+static int tear_down_leader(void **state) {
+    (void)state;
+    log_forget_records(&partition.log);
+    return 0;
+}
+
+static void append_record(void) {
+    assert_int_equal(
+        leader_append_deletion(&partition, RECORD_TOMBSTONE, slice_of("key")),
+        0);
+}
+
+static void test_durable_write_starts_its_sync_without_a_tick(void **state) {
+    struct job *job;
+
+    (void)state;
+    node->sync_always = true;
+    append_record();
+    partitions_step(&node->loop);
+
+    assert_true(partition.log.has_job);
+    assert_int_equal(read(node->workers.job_pipe[0], &job, sizeof job),
+                     sizeof job);
+    assert_int_equal(job->last_version, partition.log.last_version);
+    free(job);
+}
+
+/* The follower has not been sent the first record, so the leader cannot send
+ * the second record directly. */
+static void test_lagging_follower_gets_a_write_without_a_tick(void **state) {
+    struct conn link = {.is_scheduled = true};
+
+    (void)state;
+    append_record();
+    node->loop.is_partition_scheduled[0] = false;
+    struct progress *progress = leader_add_follower(&partition, 1);
+    progress->state = PROGRESS_STREAMING;
+    progress->link = &link;
+    progress->next_offset = LOG_HEADER_SIZE;
+
+    append_record();
+    partitions_step(&node->loop);
+
+    assert_int_equal(progress->next_offset, partition.log.size);
+    buf_free(&link.out);
+    buf_free(&node->read_buffer);
+}
+
+#define LEADER_TEST(test) \
+    cmocka_unit_test_setup_teardown(test, set_up_leader, tear_down_leader)
+
+int main(void) {
+    const struct CMUnitTest tests[] = {
+        LEADER_TEST(test_durable_write_starts_its_sync_without_a_tick),
+        LEADER_TEST(test_lagging_follower_gets_a_write_without_a_tick),
+    };
+
+    return cmocka_run_group_tests(tests, NULL, NULL);
+}
