@@ -3223,7 +3223,6 @@ static bool http_parse_range(struct slice header, uint64_t size,
  */
 
 #define BULK_RECEIVE_SIZE CHUNK_SIZE
-#define LINK_RCVBUF_SIZE  (64 * KIB)
 
 /* This is defined in "Heartbeats and leases". */
 static void peer_handle_closed_port(unsigned slot);
@@ -3300,14 +3299,6 @@ static struct conn *conn_create(int fd, enum conn_kind kind) {
     loop->polls = array_grow(loop->polls, index, sizeof *loop->polls);
     conn_place(conn, (struct pollfd){.fd = fd, .events = POLLIN}, index);
     fd_configure(fd);
-
-    /* With a large kernel buffer, a request on a link could be queued behind
-     * megabytes of catch-up traffic. */
-    if (conn_is_link(conn)) {
-        int size = LINK_RCVBUF_SIZE;
-
-        setsockopt(fd, SOL_SOCKET, SO_RCVBUF, &size, sizeof size);
-    }
     return conn;
 }
 
