@@ -11457,7 +11457,7 @@ static void stats_record_iteration(struct stats *stats, uint64_t duration_ms) {
 
 static void loop_iterate(struct loop *loop) {
     const struct recovery *recovery = &node->recovery;
-    bool is_hurried = loop->wants_fast_tick || !node->has_been_ready;
+    bool is_hurried = loop->wants_fast_tick || node->my_slot == NO_SLOT;
     int tick_ms = is_hurried ? FAST_TICK_MS : TICK_MS;
     int ready_count = loop_poll(loop, loop->has_more_work ? 0 : tick_ms);
     uint64_t elapsed_ms = now_ms() - node->now;
