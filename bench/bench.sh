@@ -6,26 +6,35 @@
 #
 #   Setting     Default      Meaning
 #   rows        (all)        The benchmarks to run, from the list below.
-#   runs        5            Runs per measurement. The median is reported.
+#   runs        5            Runs per measurement.
+#   slowruns    3            The same for the rows that restart nodes.
 #   seconds     2            The duration of one run.
 #   keys        200000       The number of keys.
 #   size        1024         The size of a value in bytes.
 #   startkeys   10000000     The number of 100-byte values for `start`.
 #   idlers      5000         The number of idle connections for `idle`.
+#   nodes       24           The size of the cluster after `growth`, at most 64.
 #   ESTORAJE    ./estoraje   The executable to measure.
 #
 # The servers and wrk compete for the same CPUs, so requests per second would
 # measure wrk as much as the server. Most results are therefore ratios to a
 # reference that is measured just before, such as the minimal server in
-# bench/baseline.c.
+# bench/baseline.c. The table gives the median and the range of the runs. The
+# request rate and the latencies are medians too, but they describe only this
+# machine. The table goes to stdout, and progress goes to stderr.
 #
 #   Row          Measurement
 #   cost         CPU time per GET and PUT on a standalone node, relative to the
 #                baseline.
 #   replicated   CPU time per PUT, summed over three nodes, relative to the
 #                baseline. etcd is excluded because requests do not involve it.
-#   large        The same ratios for 16 MB values, transferred one at a time.
-#                The throughput is also shown; it depends on the machine.
+#   durable      PUTs with -sync always on one node and on three, next to etcd
+#                with as many members. For one client, the result is the median
+#                latency that -sync always adds, relative to an append and fsync
+#                (bench/append.c). For 64 clients, the result is the throughput
+#                relative to etcd's, which is measured through its HTTP gateway.
+#   large        CPU time per request for 16 MB values, transferred one at a
+#                time, and the throughput of that one client.
 #   compact      p99 GET latency during compaction, relative to normal.
 #   catchup      p99 GET latency on two nodes while the third catches up from an
 #                empty directory, relative to normal.
@@ -34,6 +43,9 @@
 #                its logs are in the page cache.
 #   kill, pause  The slowest GET and PUT on two nodes when the third receives
 #                SIGKILL or SIGSTOP.
+#   growth       The time until all partitions are in place when many nodes join
+#                a cluster of three at once. Meanwhile, the script times
+#                /_cluster_status, and bench/verify.lua checks responses.
 #
 # With the default settings, a full run takes about ten minutes and needs 6 GB
 # of disk space. The script requires Linux, because it reads /proc.
@@ -41,30 +53,47 @@ set -u
 export LC_ALL=C
 cd "$(dirname "$0")/.." || exit 2
 
-ALL_ROWS="cost replicated large compact catchup idle start kill pause"
-: "${rows:=$ALL_ROWS}" "${runs:=5}" "${seconds:=2}"
+ALL_ROWS="cost replicated durable large compact catchup idle start kill pause"
+ALL_ROWS+=" growth"
+: "${rows:=$ALL_ROWS}" "${runs:=5}" "${slowruns:=3}" "${seconds:=2}"
 : "${keys:=200000}" "${size:=1024}" "${startkeys:=10000000}" "${idlers:=5000}"
-: "${ESTORAJE:=./estoraje}"
+: "${nodes:=24}" "${ESTORAJE:=./estoraje}"
 
-# Servers are identified by number. 1, 2 and 3 are the nodes of a cluster.
-STANDALONE=4
-BASELINE=5
+# Servers are identified by number. The nodes of a cluster count from 1.
+STANDALONE=70
+BASELINE=71
+ETCD_MEMBERS=(72 73 74)
 
 # The ports depend on the process ID, so that two benchmarks do not collide.
-BASE_PORT=$((10000 + $$ % 60 * 30))
+BASE_PORT=$((10000 + $$ % 50 * 400))
 
-WAIT_TIMEOUT_SECONDS=120
+WAIT_TIMEOUT_SECONDS=300
 UNTIL_INTERRUPTED=3600 # A duration in seconds that no measurement reaches.
 LARGE_VALUE_MB=16
 LARGE_VALUE_COUNT=16
 LARGE_READS_PER_VALUE=8
+CLIENTS_PER_SERVER=64
+GROWTH_KEYS=20000
+APPEND_COUNT=1000
 
 declare -A pids # The background processes, by server number or load name.
+declare -A samples # The results of all runs so far, by "SERIES.QUANTITY".
 
 # ---- Utilities.
 
+# progress MESSAGE
+# On a terminal, each message replaces the previous one.
+progress() {
+    if [ -t 2 ]; then
+        printf '\r\033[K%s' "${1:+[$SECONDS s] $row: $1}" >&2
+    elif [ -n "$1" ]; then
+        echo "[$SECONDS s] $row: $1" >&2
+    fi
+}
+
 # fail MESSAGE [LOG_FILE]
 fail() {
+    progress ''
     echo "bench.sh: $1" >&2
     if [ $# -gt 1 ]; then
         tail -n 5 "$2" >&2
@@ -74,12 +103,7 @@ fail() {
 
 # calculate AWK_EXPRESSION
 calculate() {
-    awk "BEGIN { print ($1) }"
-}
-
-# median NUMBER...
-median() {
-    printf '%s\n' "$@" | sort -g | sed -n "$((($# + 1) / 2))p"
+    awk "BEGIN { printf \"%.10g\", ($1) }"
 }
 
 # wait_for COMMAND...
@@ -92,23 +116,76 @@ wait_for() {
     done
 }
 
-# report LABEL '<='|'>=' TARGET SAMPLE...
-# Print one line of the table, which compares the median sample to the target.
+# ---- The table. A series holds the samples for one line of the table.
+
+TABLE_FORMAT='%-45s %6s %12s %-13s %6s %6s %6s\n'
+
+# print_line COLUMN...
+print_line() {
+    progress ''
+    # shellcheck disable=SC2059
+    printf "$TABLE_FORMAT" "$@" | sed 's/ *$//'
+}
+
+# record SERIES AWK_EXPRESSION
+record() {
+    samples[$1.result]+=" $(calculate "$2")"
+}
+
+# record_load SERIES
+# Record the request rate and the latencies of the load that has just finished.
+record_load() {
+    samples[$1.rate]+=" $rate"
+    samples[$1.p50]+=" $(calculate "$p50_us / 1000")"
+    samples[$1.p99]+=" $(calculate "$p99_us / 1000")"
+}
+
+# sorted SERIES.QUANTITY
+sorted() {
+    # shellcheck disable=SC2086 # The samples are separated by spaces.
+    printf '%s\n' ${samples[$1]-} | sort -g
+}
+
+# median SERIES.QUANTITY
+median() {
+    sorted "$1" | awk '{ line[NR] = $0 } END { print line[int((NR + 1) / 2)] }'
+}
+
+# round
+# Copy a number from stdin, with fewer decimals the larger the number is.
+round() {
+    awk '!NF { next }
+        $1 >= 100 || $1 == 0 { printf "%.0f", $1; next }
+        $1 >= 10 { printf "%.1f", $1; next }
+        { printf "%.2f", $1 }'
+}
+
+# report SERIES LABEL ['<='|'>=' TARGET]
+# Print the line for a series, and forget its samples.
 report() {
-    local label=$1 operator=$2 target=$3 value verdict=missed
-    value=$(median "${@:4}")
-    if [ "$(calculate "$value $operator $target")" = 1 ]; then
-        verdict=met
+    local series=$1 label=$2 result range='' target=''
+    result=$(median "$series.result")
+    if [ "$(sorted "$series.result" | wc -l)" -gt 1 ]; then
+        range=$(sorted "$series.result" | head -n 1 | round)
+        range+=" to $(sorted "$series.result" | tail -n 1 | round)"
     fi
-    printf '%-54s %8.2f   %s %-4s %s\n' \
-        "$label" "$value" "$operator" "$target" $verdict
+    if [ $# -gt 2 ]; then
+        target="$3 $4 missed"
+        if [ "$(calculate "$result $3 $4")" = 1 ]; then
+            target="$3 $4 met"
+        fi
+    fi
+    print_line "$label" "$(round <<<"$result")" "$range" "$target" \
+        "$(median "$series.rate" | round)" "$(median "$series.p50" | round)" \
+        "$(median "$series.p99" | round)"
+    unset "samples[$series."{result,rate,p50,p99}"]"
 }
 
 # ---- Servers.
 
 client_port() { echo $((BASE_PORT + $1)); }
-peer_port() { echo $((BASE_PORT + 10 + $1)); }
-etcd_peer_url() { echo "http://127.0.0.1:$((BASE_PORT + 20 + 2 * $1))"; }
+peer_port() { echo $((BASE_PORT + 100 + $1)); }
+etcd_peer_url() { echo "http://127.0.0.1:$((BASE_PORT + 200 + 2 * $1))"; }
 url() { echo "http://127.0.0.1:$(client_port "$1")"; }
 
 # Ignore the user's .curlrc and proxy settings.
@@ -121,9 +198,9 @@ start_node() {
     pids[$1]=$!
 }
 
-# start_cluster_node NODE
+# start_cluster_node NODE [FLAG...]
 start_cluster_node() {
-    start_node "$1" -initialCluster \
+    start_node "$@" -initialCluster \
         "n1=$(etcd_peer_url 1),n2=$(etcd_peer_url 2),n3=$(etcd_peer_url 3)"
 }
 
@@ -146,10 +223,25 @@ stop_process() {
     unset "pids[$1]"
 }
 
+# stop_all
+# Kill all servers and loads, and delete their files.
+stop_all() {
+    if [ ${#pids[@]} -gt 0 ]; then
+        kill -KILL "${pids[@]}"
+    fi
+    wait
+    pids=()
+    # An etcd sidecar may write files for a moment after its node has died.
+    until rm -rf "${dir:?}"/*; do
+        sleep 0.1
+    done
+} 2>/dev/null
+
 # fill NODE KEYS VALUE_BYTES
 # Write the first KEYS keys. Then wait until they are on disk, so that
 # writeback does not slow down the next measurement.
 fill() {
+    progress "writing $2 keys"
     wrk -t1 -c16 -d${UNTIL_INTERRUPTED}s -s bench/load.lua "$(url "$1")" \
         -- fill "$2" "$3" >/dev/null
     sync
@@ -162,11 +254,11 @@ start_standalone() {
     fill $STANDALONE "$1" "$2"
 }
 
-# start_cluster KEYS VALUE_BYTES
+# start_cluster KEYS VALUE_BYTES [FLAG...]
 start_cluster() {
     local node
     for node in 1 2 3; do
-        start_cluster_node $node
+        start_cluster_node $node "${@:3}"
     done
     for node in 1 2 3; do
         wait_for is_ready $node
@@ -174,11 +266,39 @@ start_cluster() {
     fill 1 "$1" "$2"
 }
 
+# start_etcd SERVER...
+# Start an etcd cluster with the default settings.
+start_etcd() {
+    local server members=''
+    for server in "$@"; do
+        members+=",e$server=$(etcd_peer_url "$server")"
+    done
+    for server in "$@"; do
+        etcd --name "e$server" --data-dir "$dir/e$server" \
+            --initial-cluster "${members#,}" \
+            --listen-client-urls "$(url "$server")" \
+            --advertise-client-urls "$(url "$server")" \
+            --listen-peer-urls "$(etcd_peer_url "$server")" \
+            --initial-advertise-peer-urls "$(etcd_peer_url "$server")" \
+            >"$dir/e$server.log" 2>&1 &
+        pids[$server]=$!
+    done
+    for server in "$@"; do
+        wait_for "${CURL[@]}" --fail --max-time 5 -o /dev/null \
+            "$(url "$server")/health"
+    done
+}
+
+# compile PROGRAM
+compile() {
+    mkdir -p build
+    "${CC:-cc}" -O2 -std=c11 -D_POSIX_C_SOURCE=200809L -o "build/$1" \
+        "bench/$1.c" || exit 1
+}
+
 # start_baseline KEYS VALUE_BYTES
 start_baseline() {
-    mkdir -p build
-    "${CC:-cc}" -O2 -std=c11 -D_POSIX_C_SOURCE=200809L -o build/baseline \
-        bench/baseline.c || exit 1
+    compile baseline
     build/baseline "$(client_port $BASELINE)" "$dir" "$1" "$2" &
     pids[$BASELINE]=$!
     wait_for "${CURL[@]}" -o /dev/null "$(url $BASELINE)/key"
@@ -186,39 +306,48 @@ start_baseline() {
 
 # ---- Load.
 
-# start_load NAME get|put SERVER...
+# start_load NAME get|put|etcd SERVER...
 # Start wrk in the background with one thread per server. The caller can
-# override $connections (per server), $duration (in seconds) and $delay_ms (the
-# time that a connection waits before each request).
+# override $clients (the total number of connections), $duration (in seconds)
+# and $delay_ms (the time that a connection waits before each request).
 start_load() {
     local name=$1 mode=$2 server ports=()
     shift 2
     for server in "$@"; do
         ports+=("$(client_port "$server")")
     done
-    DELAY_MS=$delay_ms wrk -t$# -c$((connections * $#)) -d"${duration}s" \
-        --timeout 1m -s bench/load.lua "$(url "$1")" \
+    DELAY_MS=$delay_ms wrk -t$# -c"${clients:-$((CLIENTS_PER_SERVER * $#))}" \
+        -d"${duration}s" --timeout 1m -s bench/load.lua "$(url "$1")" \
         -- "$mode" "$keys" "$size" "${ports[@]}" >"$dir/$name.out" &
     pids[$name]=$!
 }
-connections=64
+clients=
 duration=$seconds
 delay_ms=
 
+# read_result NAME
+# Set $requests, $rate, $p50_us, $p99_us, $max_us and $errors from the output of
+# a load.
+read_result() {
+    read -r _ requests rate p50_us p99_us max_us errors \
+        < <(grep '^result' "$dir/$1.out") ||
+        fail "the load generator printed no result" "$dir/$1.out"
+}
+
 # finish_load NAME
-# Wait for wrk to exit, and set $requests, $p99_us, $max_us and $errors.
+# Wait for wrk to exit, and read its result.
 finish_load() {
     wait "${pids[$1]}"
     unset "pids[$1]"
-    read -r _ requests p99_us max_us errors < <(grep '^result' "$dir/$1.out")
+    read_result "$1"
 }
 
 expect_no_errors() {
     [ "$errors" = 0 ] || fail "$errors requests failed"
 }
 
-# run_load get|put SERVER...
-# Run wrk for $seconds and set the same variables as finish_load.
+# run_load get|put|etcd SERVER...
+# Run wrk for $seconds, and read its result.
 run_load() {
     start_load load "$@"
     finish_load load
@@ -264,37 +393,53 @@ cpu_time_ns() {
 # measure_cpu LOAD_FUNCTION get|put SERVER...
 # Run the load and set $ns_per_request.
 measure_cpu() {
-    local servers=("${@:3}") before after
+    local mode=$2 servers=("${@:3}") before after
     before=$(cpu_time_ns "${servers[@]}") ||
         fail "one of the servers ${servers[*]} is not running"
     "$@"
-    sleep 1 # Include the periodic sync that follows the last request.
+    if [ "$mode" = put ] && [ "${servers[0]}" != $BASELINE ]; then
+        sleep 1 # Include the periodic sync that follows the last request.
+    fi
     after=$(cpu_time_ns "${servers[@]}")
     ns_per_request=$(calculate "($after - $before) / $requests")
 }
 
-# compare_cpu LABEL TARGET LOAD_FUNCTION get|put NODE...
+# compare_cpu LABEL TARGET get|put NODE...
 # Alternate between the baseline and the nodes, and report the ratio of their
 # CPU times.
 compare_cpu() {
-    local label=$1 target=$2 load_function=$3 mode=$4 nodes=("${@:5}")
-    local run baseline_ns mb_per_second='' ratios=() throughputs=()
-    for ((run = 0; run < runs; run++)); do
-        measure_cpu "$load_function" "$mode" $BASELINE
+    local label=$1 target=$2 mode=$3 run baseline_ns
+    for ((run = 1; run <= runs; run++)); do
+        progress "$label, run $run of $runs"
+        measure_cpu run_load "$mode" $BASELINE
         baseline_ns=$ns_per_request
-        measure_cpu "$load_function" "$mode" "${nodes[@]}"
-        ratios+=("$(calculate "$ns_per_request / $baseline_ns")")
-        throughputs+=("$mb_per_second")
+        record_load baseline
+        measure_cpu run_load "$mode" "${@:4}"
+        record cpu "$ns_per_request / $baseline_ns"
+        record_load cpu
     done
-    report "$label" '<=' "$target" "${ratios[@]}"
-    if [ -n "$mb_per_second" ]; then
-        printf '%-54s %8.0f\n' "    Throughput of one client (MB/s)" \
-            "$(median "${throughputs[@]}")"
-    fi
+    report cpu "$label" '<=' "$target"
+    report baseline "  The baseline"
+}
+
+# compare_large_cpu LABEL TARGET get|put NODE...
+# Do the same as compare_cpu for large values.
+compare_large_cpu() {
+    local label=$1 target=$2 mode=$3 run baseline_ns
+    for ((run = 1; run <= runs; run++)); do
+        progress "$label, run $run of $runs"
+        measure_cpu run_large_transfers "$mode" $BASELINE
+        baseline_ns=$ns_per_request
+        measure_cpu run_large_transfers "$mode" "${@:4}"
+        record cpu "$ns_per_request / $baseline_ns"
+        record throughput "$mb_per_second"
+    done
+    report cpu "$label" '<=' "$target"
+    report throughput "  Throughput of one client (MB/s)"
 }
 
 # measure_gets_until CONDITION NODE...
-# Send GETs until the command CONDITION succeeds, and set $p99_us.
+# Send GETs until the command CONDITION succeeds, and read the result.
 measure_gets_until() {
     duration=$UNTIL_INTERRUPTED start_load load get "${@:2}"
     # shellcheck disable=SC2086 # The condition may have arguments.
@@ -309,15 +454,76 @@ measure_gets_until() {
 row_cost() {
     start_baseline "$keys" "$size"
     start_standalone "$keys" "$size"
-    compare_cpu "CPU per GET (x baseline)" 1.2 run_load get $STANDALONE
-    compare_cpu "CPU per PUT (x baseline)" 1.4 run_load put $STANDALONE
+    compare_cpu "CPU per GET (x baseline)" 1.0 get $STANDALONE
+    compare_cpu "CPU per PUT (x baseline)" 1.1 put $STANDALONE
 }
 
 row_replicated() {
     start_baseline "$keys" "$size"
     start_cluster "$keys" "$size"
-    compare_cpu "CPU per PUT, sum of 3 nodes (x baseline)" 3.5 \
-        run_load put 1 2 3
+    compare_cpu "CPU per PUT, sum of 3 nodes (x baseline)" 2.8 put 1 2 3
+}
+
+# compare_durable NODES ETCD_MEMBERS
+# Measure durable PUTs. Both arguments are lists of servers, and the clients are
+# spread over each list. $unsynced_p50_us is the latency with -sync second.
+# shellcheck disable=SC2086
+compare_durable() {
+    local servers=$1 members=$2 run append_us etcd_rate
+    for ((run = 1; run <= runs; run++)); do
+        progress "run $run of $runs"
+        build/append "$dir/append" $APPEND_COUNT "$size" >"$dir/append.out"
+        read_result append
+        record_load append
+        append_us=$p50_us
+
+        clients=1 duration=1 run_load put "${servers%% *}"
+        record one "($p50_us - $unsynced_p50_us) / $append_us"
+        record_load one
+        clients=1 duration=1 run_load etcd "${members%% *}"
+        record_load etcd_one
+
+        clients=64 run_load etcd $members
+        record_load etcd_many
+        etcd_rate=$rate
+        clients=64 run_load put $servers
+        record many "$rate / $etcd_rate"
+        record_load many
+    done
+}
+
+# report_durable DESCRIPTION LATENCY_TARGET ['>=' THROUGHPUT_TARGET]
+report_durable() {
+    report one "Durable PUT, $1, 1 client (fsyncs added)" '<=' "$2"
+    report append "  An append and fsync"
+    report etcd_one "  etcd"
+    report many "Durable PUTs, $1, 64 clients (x etcd)" "${@:3}"
+    report etcd_many "  etcd"
+}
+
+# The first sync of a log is slower than the others, so we fill every log first.
+row_durable() {
+    local fill_keys=5000 unsynced_p50_us
+    compile append
+
+    start_standalone $fill_keys "$size"
+    clients=1 run_load put $STANDALONE
+    unsynced_p50_us=$p50_us
+    stop_all
+    start_standalone $fill_keys "$size" -sync always
+    start_etcd "${ETCD_MEMBERS[0]}"
+    compare_durable $STANDALONE "${ETCD_MEMBERS[0]}"
+    report_durable "1 node" 4 '>=' 1.5
+    stop_all
+
+    start_cluster $fill_keys "$size"
+    clients=1 run_load put 1
+    unsynced_p50_us=$p50_us
+    stop_all
+    start_cluster $fill_keys "$size" -sync always
+    start_etcd "${ETCD_MEMBERS[@]}"
+    compare_durable "1 2 3" "${ETCD_MEMBERS[*]}"
+    report_durable "3 nodes" 8
 }
 
 row_large() {
@@ -326,12 +532,10 @@ row_large() {
     start_standalone 1 "$size"
     start_cluster 1 "$size"
     head -c $value_bytes /dev/zero >"$dir/large-value"
-    compare_cpu "CPU per 16 MB PUT (x baseline)" 2 \
-        run_large_transfers put $STANDALONE
-    compare_cpu "CPU per 16 MB GET (x baseline)" 3 \
-        run_large_transfers get $STANDALONE
-    compare_cpu "CPU per 16 MB PUT, sum of 3 nodes (x baseline)" 10 \
-        run_large_transfers put 1 2 3
+    compare_large_cpu "CPU per 16 MB PUT (x baseline)" 2 put $STANDALONE
+    compare_large_cpu "CPU per 16 MB GET (x baseline)" 3 get $STANDALONE
+    compare_large_cpu "CPU per 16 MB PUT, 3 nodes (x baseline)" 10 \
+        put 1 2 3
 }
 
 is_compacting() {
@@ -346,8 +550,9 @@ has_finished_compacting() {
 # the keys stays below that threshold, and overwriting another 20% crosses it.
 # We use one partition because small logs are compacted too quickly to observe.
 row_compact() {
-    local run normal_p99_us ratios=()
-    for ((run = 0; run < runs; run++)); do
+    local run normal_p99_us
+    for ((run = 1; run <= slowruns; run++)); do
+        progress "run $run of $slowruns"
         start_standalone "$keys" "$size" -partitions 1
         fill $STANDALONE $((keys * 90 / 100)) "$size"
         run_load get $STANDALONE
@@ -356,29 +561,31 @@ row_compact() {
         fill $STANDALONE $((keys * 20 / 100)) "$size"
         wait_for is_compacting
         measure_gets_until has_finished_compacting $STANDALONE
-        ratios+=("$(calculate "$p99_us / $normal_p99_us")")
+        record p99 "$p99_us / $normal_p99_us"
+        record_load p99
 
-        stop_process $STANDALONE
-        rm -r "$dir/n$STANDALONE"
+        stop_all
     done
-    report "GET p99 during compaction (x normal)" '<=' 2 "${ratios[@]}"
+    report p99 "GET p99 during compaction (x normal)" '<=' 2
 }
 
 row_catchup() {
-    local run normal_p99_us ratios=()
+    local run normal_p99_us
     start_cluster "$keys" "$size"
-    for ((run = 0; run < runs; run++)); do
+    for ((run = 1; run <= slowruns; run++)); do
+        progress "run $run of $slowruns"
         run_load get 1 2
         normal_p99_us=$p99_us
 
         # Delete the node's data, but keep that of its etcd sidecar.
         stop_process 3
-        rm "$dir/n3/"*.log "$dir/n3/node" "$dir/n3/view"
+        rm "$dir/n3/"*.log "$dir/n3/node" "$dir/n3/view"*
         start_cluster_node 3
         measure_gets_until "has_caught_up 3" 1 2
-        ratios+=("$(calculate "$p99_us / $normal_p99_us")")
+        record p99 "$p99_us / $normal_p99_us"
+        record_load p99
     done
-    report "GET p99 while a node catches up (x normal)" '<=' 2 "${ratios[@]}"
+    report p99 "GET p99 while a node catches up (x normal)" '<=' 2
 }
 
 has_all_idle_connections() {
@@ -389,22 +596,23 @@ has_all_idle_connections() {
 }
 
 row_idle() {
-    local run normal_requests ratios=()
+    local run normal_requests
     start_standalone "$keys" "$size"
-    for ((run = 0; run < runs; run++)); do
+    for ((run = 1; run <= runs; run++)); do
+        progress "run $run of $runs"
         run_load get $STANDALONE
         normal_requests=$requests
 
-        connections=$idlers duration=$UNTIL_INTERRUPTED \
+        clients=$idlers duration=$UNTIL_INTERRUPTED \
             delay_ms=$((UNTIL_INTERRUPTED * 1000)) \
             start_load idle get $STANDALONE
         wait_for has_all_idle_connections
         run_load get $STANDALONE
-        ratios+=("$(calculate "$requests / $normal_requests")")
+        record rate "$requests / $normal_requests"
+        record_load rate
         stop_process idle INT
     done
-    report "GET throughput with $idlers idle connections (x normal)" '>=' 0.5 \
-        "${ratios[@]}"
+    report rate "GETs/s with $idlers idle connections (x normal)" '>=' 0.5
 }
 
 # memory_bytes NODE
@@ -414,43 +622,45 @@ memory_bytes() {
 }
 
 row_start() {
-    local value_bytes=100 warmup_keys=2000 run before after started_at times=()
+    local value_bytes=100 warmup_keys=2000 run before after started_at
 
     # The first few keys allocate memory that does not grow with the key count.
     start_standalone $warmup_keys $value_bytes
     before=$(memory_bytes $STANDALONE)
     fill $STANDALONE "$startkeys" $value_bytes
     after=$(memory_bytes $STANDALONE)
-    report "Memory per key with $startkeys keys (bytes)" '<=' 32 \
-        "$(calculate "($after - $before) / $startkeys")"
+    record memory "($after - $before) / $startkeys"
+    report memory "Memory per key with $startkeys keys (bytes)" '<=' 32
 
-    for ((run = 0; run < runs; run++)); do
+    for ((run = 1; run <= slowruns; run++)); do
+        progress "run $run of $slowruns"
         stop_process $STANDALONE
         cat "$dir/n$STANDALONE"/*.log >/dev/null # Warm the page cache.
         started_at=$EPOCHREALTIME
         start_node $STANDALONE
         wait_for is_ready $STANDALONE
-        times+=("$(calculate "$EPOCHREALTIME - $started_at")")
+        record time "$EPOCHREALTIME - $started_at"
     done
-    report "Restart time with $startkeys keys (s)" '<=' 4 "${times[@]}"
+    report time "Restart time with $startkeys keys (s)" '<=' 4
 }
 
 # measure_failure DESCRIPTION TARGET COMMAND...
 # Report the slowest requests on nodes 1 and 2 when COMMAND disables node 3.
 measure_failure() {
-    local description=$1 target=$2 run get_times=() put_times=()
-    local connections=8 duration=5 delay_ms=5
+    local description=$1 target=$2 run
+    local clients=8 duration=4 delay_ms=5
     start_cluster "$keys" "$size"
-    for ((run = 0; run < runs; run++)); do
+    for ((run = 1; run <= slowruns; run++)); do
+        progress "run $run of $slowruns"
         start_load gets get 1
         start_load puts put 2
         sleep 1 # Let the load reach a steady state.
         "${@:3}"
 
         finish_load gets
-        get_times+=("$(calculate "$max_us / 1e6")")
+        record get "$max_us / 1e6"
         finish_load puts
-        put_times+=("$(calculate "$max_us / 1e6")")
+        record put "$max_us / 1e6"
 
         if [ -n "${pids[3]-}" ]; then
             stop_process 3 KILL
@@ -458,8 +668,8 @@ measure_failure() {
         start_cluster_node 3
         wait_for has_caught_up 3
     done
-    report "Slowest GET when $description (s)" '<=' "$target" "${get_times[@]}"
-    report "Slowest PUT when $description (s)" '<=' "$target" "${put_times[@]}"
+    report get "Slowest GET when $description (s)" '<=' "$target"
+    report put "Slowest PUT when $description (s)" '<=' "$target"
 }
 
 # pause_process NAME
@@ -475,27 +685,78 @@ row_pause() {
     measure_failure "a node is paused" 3 pause_process 3
 }
 
+# Time one /_cluster_status on a founder, and update $slowest_status_seconds.
+# Succeed if all nodes are ready and no partition is moving.
+has_grown() {
+    local founder=$((RANDOM % 3 + 1)) elapsed node ready_count
+    for ((node = 1; node <= nodes; node++)); do
+        kill -0 "${pids[$node]}" || fail "n$node has exited" "$dir/n$node.log"
+    done
+    elapsed=$("${CURL[@]}" --max-time 60 --write-out '%{time_total}' \
+        -o "$dir/status" "$(url $founder)/_cluster_status")
+    slowest_status_seconds=$(calculate \
+        "$elapsed > $slowest_status_seconds ? $elapsed : $slowest_status_seconds")
+    ready_count=$(grep -o '"Ready"' "$dir/status" | wc -l)
+    [ "$ready_count" = "$nodes" ] && grep -q '"moving":0,' "$dir/status"
+}
+
+# The counts are totals, because a median could hide a wrong response.
+row_growth() {
+    local run node started_at slowest_status_seconds
+    local wrong_count wrong_total=0 failed_total=0
+    for ((run = 1; run <= slowruns; run++)); do
+        start_cluster $GROWTH_KEYS "$size"
+        progress "run $run of $slowruns"
+        wrk -t3 -c3 -d${UNTIL_INTERRUPTED}s --timeout 1m -s bench/verify.lua \
+            "$(url 1)" -- $GROWTH_KEYS "$size" "$(client_port 1)" \
+            "$(client_port 2)" "$(client_port 3)" >"$dir/verify.out" &
+        pids[verify]=$!
+
+        started_at=$EPOCHREALTIME
+        slowest_status_seconds=0
+        for ((node = 4; node <= nodes; node++)); do
+            start_node $node -join "$(url 1)"
+        done
+        wait_for has_grown
+        record time "$EPOCHREALTIME - $started_at"
+        record status "$slowest_status_seconds"
+
+        kill -INT "${pids[verify]}"
+        finish_load verify
+        record_load time
+        wrong_count=$(sed -n 's/^wrong //p' "$dir/verify.out")
+        wrong_total=$((wrong_total + wrong_count))
+        failed_total=$((failed_total + errors))
+        stop_all
+    done
+    record wrong $wrong_total
+    record failed $failed_total
+    report time "Growing from 3 to $nodes nodes at once (s)" '<=' 30
+    report status "  Slowest /_cluster_status (s)" '<=' 1
+    report wrong "  Wrong responses in all runs" '<=' 0
+    report failed "  Failed requests (503, 504) in all runs"
+}
+
 # ---- Main program.
 
 clean_up() {
     trap '' INT TERM HUP
-    if [ ${#pids[@]} -gt 0 ]; then
-        kill -KILL "${pids[@]}" 2>/dev/null
-    fi
-    wait
-    # An etcd sidecar may write files for a moment after its node has died.
-    until rm -rf "$dir"; do
-        sleep 0.1
-    done
+    stop_all
+    rmdir "$dir"
 }
 
 print_heading() {
-    local cpu_model
+    local cpu_model memory_gb file_system etcd_version
     cpu_model=$(sed -n 's/^model name[^:]*: //p' /proc/cpuinfo | head -n 1)
-    echo "Machine: $(nproc) x $cpu_model"
-    echo "Settings: median of $runs runs of $seconds s," \
+    memory_gb=$(awk '$1 == "MemTotal:" { printf "%.0f", $2 / 2^20 }' /proc/meminfo)
+    file_system=$(df --output=fstype "$dir" | tail -n 1)
+    etcd_version=$(etcd --version | sed -n 's/^etcd Version: //p')
+    echo "Machine: $(nproc) x ${cpu_model:-$(uname -m)}, $memory_gb GB," \
+        "Linux $(uname -r | cut -d - -f 1), $file_system, etcd $etcd_version"
+    echo "Settings: $runs runs of $seconds s ($slowruns where nodes restart)," \
         "$keys keys, $size-byte values"
-    printf '%-54s %8s   %s\n' '' Result Target
+    echo
+    print_line '' Median Range Target Req/s 'p50 ms' 'p99 ms'
 }
 
 for row in $rows; do
@@ -512,8 +773,5 @@ trap 'exit 130' INT TERM HUP
 print_heading
 for row in $rows; do
     "row_$row"
-    for name in "${!pids[@]}"; do
-        stop_process "$name"
-    done
-    rm -rf "${dir:?}"/*
+    stop_all
 done

@@ -5,16 +5,16 @@
 -- MODE is one of:
 --   get    Read random keys.
 --   put    Write random keys.
+--   etcd   Write random keys to etcd, through its HTTP/JSON gateway.
 --   fill   Write every key once, in order, and then exit.
 --
 -- To load several nodes, give one PORT for each wrk thread. If DELAY_MS is set
 -- in the environment, each connection waits that long before every request.
 --
--- Except in fill mode, the script ends by printing this line:
---
---   result REQUESTS P99_MICROSECONDS MAX_MICROSECONDS ERRORS
---
--- ERRORS counts socket errors, timeouts and statuses of 400 and above.
+-- Except in fill mode, the script ends by printing the line that result.lua
+-- describes.
+
+local print_result = dofile("bench/result.lua")
 
 local HOST = "127.0.0.1"
 local COMMON_HEADER = " HTTP/1.1\r\nHost: " .. HOST .. "\r\n"
@@ -30,6 +30,7 @@ local FILL_TRAILING_REQUESTS = 50000
 
 local key_count
 local put_suffix -- Everything in a PUT request that follows the key.
+local etcd_value -- The value in base64.
 
 local function key_path(key)
     return "/key-" .. string.format("%08d", key)
@@ -51,6 +52,20 @@ local function random_put()
     return put_request(random_key())
 end
 
+-- etcd expects base64. Any twelve letters and digits are valid base64.
+local function random_etcd_put()
+    local body = string.format('{"key":"key%09d","value":"%s"}', random_key(),
+        etcd_value)
+    return "POST /v3/kv/put" .. COMMON_HEADER .. "Content-Length: " .. #body
+        .. "\r\n\r\n" .. body
+end
+
+-- Return the base64 encoding of `count` times the letter "v".
+local function base64_value(count)
+    local endings = { [0] = "", [1] = "dg==", [2] = "dnY=" }
+    return string.rep("dnZ2", math.floor(count / 3)) .. endings[count % 3]
+end
+
 -- wrk generates one batch at startup to validate it, and never sends it.
 local next_key = -FILL_BATCH_SIZE
 
@@ -70,7 +85,12 @@ local function fill_batch()
     return table.concat(batch)
 end
 
-local GENERATORS = { get = random_get, put = random_put, fill = fill_batch }
+local GENERATORS = {
+    get = random_get,
+    put = random_put,
+    etcd = random_etcd_put,
+    fill = fill_batch,
+}
 
 -- wrk calls the global functions setup, init, request, delay and done.
 
@@ -90,9 +110,10 @@ function init(args)
     key_count = tonumber(args[2])
     put_suffix = COMMON_HEADER .. "Content-Length: " .. value_bytes
         .. "\r\n\r\n" .. string.rep("v", value_bytes)
+    etcd_value = base64_value(value_bytes)
     math.randomseed(os.time() + thread_index)
 
-    request = assert(GENERATORS[mode], "MODE must be get, put or fill")
+    request = assert(GENERATORS[mode], "MODE must be get, put, etcd or fill")
     if port then
         wrk.thread.addr = wrk.lookup(HOST, port)[1]
     end
@@ -103,10 +124,4 @@ function init(args)
     end
 end
 
-function done(summary, latency)
-    local errors = summary.errors
-    local error_count = errors.status + errors.connect + errors.read
-        + errors.write + errors.timeout
-    print(string.format("result %d %d %d %d", summary.requests,
-        latency:percentile(99), latency.max, error_count))
-end
+done = print_result
