@@ -248,11 +248,11 @@ struct log_position {
 struct orphan {
     uint64_t upload_id;
     uint64_t orphaned_since;
-    struct orphan *older, *newer;
 };
 
 struct orphan_list {
-    struct orphan *oldest, *newest;
+    struct orphan *items; /* The oldest orphan comes first. */
+    size_t count;
 };
 
 /* A log file and what we keep in memory about it. */
@@ -1511,7 +1511,7 @@ static void error_format(char message[MESSAGE_TEXT_MAX], enum error error,
 
 /* This is defined in "Large values". */
 static void orphans_apply(struct log *log, const struct record *record,
-                          const struct index_entry *previous);
+                          struct index_entry previous);
 
 /* ---- Reading and writing files. */
 
@@ -2075,19 +2075,15 @@ static void log_init(struct log *log, unsigned partition_id,
 static void log_forget_records(struct log *log) {
     free(log->index.entries);
     free(log->sparse_index);
-    while (log->orphans.oldest != NULL) {
-        struct orphan *orphan = log->orphans.oldest;
-
-        log->orphans.oldest = orphan->newer;
-        free(orphan);
-    }
+    free(log->orphans.items);
     log->size = LOG_HEADER_SIZE;
     log->last_version = 0;
     log->commit_version = 0;
     log->index = (struct index){0};
     log->sparse_index = NULL;
     log->sparse_count = 0;
-    log->orphans.newest = NULL;
+    log->orphans.items = NULL;
+    log->orphans.count = 0;
 }
 
 /* Turn an open file whose first write has failed into an empty log again. */
@@ -2142,7 +2138,7 @@ static void log_index_record(struct log *log, const struct record *record) {
     }
     if (!record_is_deletion(record))
         index_insert(&log->index, hash, record, log->size);
-    orphans_apply(log, record, entry != NULL ? &previous : NULL);
+    orphans_apply(log, record, previous);
     log->last_version = record->version;
     log->size += record->encoded.len;
 }
@@ -8686,58 +8682,35 @@ static bool upload_can_continue(const struct log *log,
 
 /* ---- Orphans.
  *
- * Every log has a list of its orphans, oldest first. Like the index, the list
- * is derived from the records, so a new leader has it too. */
+ * Every log has a list of its orphans. Like the index, the list is derived from
+ * the records, so a new leader has the list too. The list is short, because it
+ * covers only about a minute of writes to one partition. */
 
 static void orphans_add(struct orphan_list *list, uint64_t upload_id) {
-    struct orphan *orphan = xrealloc(NULL, 1, sizeof *orphan);
-
-    *orphan = (struct orphan){.upload_id = upload_id,
-                              .orphaned_since = node->now,
-                              .older = list->newest};
-    if (list->newest != NULL)
-        list->newest->newer = orphan;
-    else
-        list->oldest = orphan;
-    list->newest = orphan;
+    list->items = array_grow(list->items, list->count, sizeof *list->items);
+    list->items[list->count++] = (struct orphan){upload_id, node->now};
 }
 
-/* Return the orphan with this id, or NULL. We search from both ends, because
- * running uploads are among the newest, and drops concern the oldest. */
-static struct orphan *orphans_find(const struct orphan_list *list,
-                                   uint64_t upload_id) {
-    struct orphan *front = list->oldest, *back = list->newest;
-
-    for (; front != NULL; front = front->newer, back = back->older) {
-        if (front->upload_id == upload_id)
-            return front;
-        if (back->upload_id == upload_id)
-            return back;
-    }
-    return NULL;
-}
-
-/* Remove an upload from the list. Return false if it was not listed. */
+/* Remove an upload from the list. Return false if the upload was not listed.
+ * The search starts at the end, where the running uploads are. */
 static bool orphans_remove(struct orphan_list *list, uint64_t upload_id) {
-    struct orphan *orphan = orphans_find(list, upload_id);
+    for (size_t i = list->count; i-- > 0;) {
+        struct orphan *orphan = &list->items[i];
 
-    if (orphan == NULL)
-        return false;
-    if (orphan->older != NULL)
-        orphan->older->newer = orphan->newer;
-    else
-        list->oldest = orphan->newer;
-    if (orphan->newer != NULL)
-        orphan->newer->older = orphan->older;
-    else
-        list->newest = orphan->older;
-    free(orphan);
-    return true;
+        if (orphan->upload_id == upload_id) {
+            list->count--;
+            memmove(orphan, orphan + 1, (list->count - i) * sizeof *orphan);
+            return true;
+        }
+    }
+    return false;
 }
 
-/* The first chunk of an upload creates an orphan, and each further one moves it
- * to the end of the list. A log from OLD_DISK_FORMAT can contain chunk 0 twice.
- * If chunk 1 already exists, this is the second copy. */
+/* The first chunk of an upload creates an orphan. Each further chunk moves the
+ * orphan to the end of the list, which renews its grace period.
+ *
+ * A log from OLD_DISK_FORMAT can contain chunk 0 twice. If chunk 1 already
+ * exists, this record is the second copy and must not create an orphan. */
 static void orphans_apply_chunk(struct log *log, const struct record *chunk) {
     uint64_t upload_id = chunk_upload_id(chunk);
     bool is_new =
@@ -8747,19 +8720,18 @@ static void orphans_apply_chunk(struct log *log, const struct record *chunk) {
         orphans_add(&log->orphans, upload_id);
 }
 
-/* A manifest has been replaced or deleted, which orphans its chunks. */
+/* Orphan the chunks of a manifest that has been replaced or deleted. The upload
+ * id is in the manifest's value, which is at the end of its record. We need not
+ * verify the value: ids are random, so a corrupt id matches no chunk. */
 static void orphans_apply_replacement(struct log *log,
-                                      const struct index_entry *entry) {
-    struct buf buffer = {0};
-    struct record manifest;
+                                      struct index_entry manifest) {
+    uint8_t value[MANIFEST_SIZE] = {0};
 
-    if (log_read(log, entry, WHOLE_RECORD, &buffer, &manifest)) {
-        uint64_t upload_id = manifest_decode(&manifest).upload_id;
-
-        if (chunk_find(log, upload_id, 0) != NULL)
-            orphans_add(&log->orphans, upload_id);
-    }
-    buf_free(&buffer);
+    file_read_at(log->fd, value, MANIFEST_SIZE,
+                 manifest.offset + manifest.size - MANIFEST_SIZE);
+    uint64_t upload_id = get64(value);
+    if (chunk_find(log, upload_id, 0) != NULL)
+        orphans_add(&log->orphans, upload_id);
 }
 
 /* Remove all chunks of an upload. Chunk 0 is already gone, because a DROP
@@ -8776,12 +8748,12 @@ static void orphans_apply_drop(struct log *log, uint64_t upload_id) {
 }
 
 /* Update the list for a record that has just been indexed. `previous` is the
- * entry that the record has replaced, or NULL. */
+ * entry that the record has replaced. Its size is 0 if the key is new. */
 static void orphans_apply(struct log *log, const struct record *record,
-                          const struct index_entry *previous) {
-    if (previous != NULL && previous->kind == RECORD_MANIFEST)
+                          struct index_entry previous) {
+    if (previous.kind == RECORD_MANIFEST)
         orphans_apply_replacement(log, previous);
-    if (record->kind == RECORD_CHUNK && previous == NULL)
+    if (record->kind == RECORD_CHUNK && previous.size == 0)
         orphans_apply_chunk(log, record);
     if (record->kind == RECORD_MANIFEST)
         orphans_remove(&log->orphans, manifest_decode(record).upload_id);
@@ -8792,19 +8764,17 @@ static void orphans_apply(struct log *log, const struct record *record,
 /* Drop the orphans whose grace period is over. There is no grace period while a
  * replica's disk is full. */
 static void leader_drop_orphans(struct partition *partition) {
+    const struct orphan_list *list = &partition->log.orphans;
     uint8_t storage[CHUNK_KEY_SIZE];
 
-    for (int i = 0; i < DROPS_PER_TICK; i++) {
-        const struct orphan *orphan = partition->log.orphans.oldest;
+    for (int i = 0; i < DROPS_PER_TICK && list->count > 0; i++) {
+        struct orphan oldest = list->items[0];
+        bool has_expired = node->now >= oldest.orphaned_since + UPLOAD_GRACE_MS;
 
-        if (orphan == NULL)
-            return;
-        bool has_expired =
-            node->now >= orphan->orphaned_since + UPLOAD_GRACE_MS;
         if (!has_expired &&
             partition_find_full_disk(partition, CHUNK_SIZE) == NO_SLOT)
             return;
-        struct slice key = chunk_key(orphan->upload_id, 0, storage);
+        struct slice key = chunk_key(oldest.upload_id, 0, storage);
         if (leader_append_deletion(partition, RECORD_DROP, key) != 0)
             return;
     }
@@ -10582,17 +10552,12 @@ static void salvage_report_gap(const struct log *log, uint64_t start,
                log->name, end - start, start);
 }
 
-/* Return false if a readable record depends on an earlier one that is lost. For
- * example, if the write that replaced a large value is lost, that value is
- * current again, and the DROP of its chunks must be left out. */
-static bool salvage_can_append(const struct log *copy,
-                               const struct record *record) {
-    if (record->kind == RECORD_DROP)
-        return orphans_find(&copy->orphans, chunk_upload_id(record)) != NULL;
-    return upload_can_continue(copy, record);
-}
-
-/* Copy every usable record of a standalone node's log. */
+/* Copy every usable record of a standalone node's log. A chunk or a manifest is
+ * usable only if the chunks before it have been copied.
+ *
+ * DROP records are left out. If the write that replaced a large value is lost,
+ * the large value is current again and needs its chunks. Chunks that are still
+ * orphans will be dropped again when the node runs. */
 static void salvage_copy_readable(const struct log *log, struct log *copy) {
     struct scan scan = scan_begin(log, LOG_HEADER_SIZE, &node->read_buffer);
     uint64_t gap_start = scan.offset;
@@ -10603,9 +10568,11 @@ static void salvage_copy_readable(const struct log *log, struct log *copy) {
         bool is_readable = record_decode(scan_peek(&scan, size), &record);
         bool is_value =
             record.kind == RECORD_VALUE || record.kind == RECORD_MANIFEST;
+        bool is_usable = is_readable && record.kind != RECORD_DROP &&
+                         upload_can_continue(copy, &record);
 
         salvage_report_gap(log, gap_start, scan.offset);
-        if (is_readable && salvage_can_append(copy, &record))
+        if (is_usable)
             salvage_append(copy, &record);
         else if (is_value && record.version <= log->synced_version)
             salvage_delete_key(copy, &record);

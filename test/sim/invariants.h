@@ -240,6 +240,13 @@ static void check_horizon_is_durable(const struct partition *partition,
     }
 }
 
+static bool log_has_orphan(const struct log *log, uint64_t upload_id) {
+    for (size_t i = 0; i < log->orphans.count; i++)
+        if (log->orphans.items[i].upload_id == upload_id)
+            return true;
+    return false;
+}
+
 /* Called just before a compacted copy replaces a log. The copy takes over the
  * log's list of orphans, so it must have arrived at the same ones. */
 static void check_compacted_log(const struct host *host) {
@@ -248,9 +255,8 @@ static void check_compacted_log(const struct host *host) {
 
     if (!invariants_are_enabled)
         return;
-    for (const struct orphan *orphan = copy->orphans.oldest; orphan != NULL;
-         orphan = orphan->newer)
-        if (orphans_find(&log->orphans, orphan->upload_id) == NULL)
+    for (size_t i = 0; i < copy->orphans.count; i++)
+        if (!log_has_orphan(log, copy->orphans.items[i].upload_id))
             run_fail("invariant violated: compaction on %s orphaned a value",
                      host->name);
     if (copy->index.count != log->index.count)
@@ -338,7 +344,7 @@ static const char *partition_divergence(const struct node *n, unsigned id) {
     if (replicas->slots[0] == n->my_slot &&
         log->commit_version < log->last_version)
         return "a write is not committed";
-    if (log->orphans.oldest != NULL)
+    if (log->orphans.count > 0)
         return "orphaned chunks have not been dropped";
     return NULL;
 }

@@ -126,10 +126,10 @@ static void test_values_that_have_a_key_are_not_listed(void **state) {
 
         snprintf(key, sizeof key, "%u", id);
         write_value(key, id, CHUNKS_PER_VALUE);
-        assert_null(the_log->orphans.oldest);
+        assert_int_equal(the_log->orphans.count, 0);
     }
     recover();
-    assert_null(the_log->orphans.oldest);
+    assert_int_equal(the_log->orphans.count, 0);
     assert_int_equal(the_log->index.chunk_count,
                      VALUE_COUNT * CHUNKS_PER_VALUE);
 }
@@ -149,7 +149,7 @@ static void test_replaced_value_is_dropped_after_a_grace_period(void **state) {
     recover();
     assert_int_equal(the_log->index.chunk_count, CHUNKS_PER_VALUE);
     assert_non_null(chunk_find(the_log, NEW, 0));
-    assert_null(the_log->orphans.oldest);
+    assert_int_equal(the_log->orphans.count, 0);
 }
 
 static void test_each_chunk_renews_the_grace_period(void **state) {
@@ -216,7 +216,7 @@ static void test_salvage_keeps_the_chunks_of_a_revived_value(void **state) {
     copy.fd = fileno(copy_file);
     salvage_copy_readable(the_log, &copy);
     assert_int_equal(copy.index.chunk_count, CHUNKS_PER_VALUE);
-    assert_null(copy.orphans.oldest);
+    assert_int_equal(copy.orphans.count, 0);
     log_forget_records(&copy);
     fclose(copy_file);
 }
@@ -252,7 +252,7 @@ static void test_partly_deleted_old_upload_is_dropped(void **state) {
     recover();
     advance_clock(UPLOAD_GRACE_MS);
     assert_int_equal(the_log->index.count, 0);
-    assert_null(the_log->orphans.oldest);
+    assert_int_equal(the_log->orphans.count, 0);
 }
 
 #define partition_test(function)                               \
