@@ -918,9 +918,8 @@ struct node {
     struct loop loop;
     struct stats stats;
 
-    /* These buffers are reused to save allocations. They are passed as
-     * arguments wherever their contents outlive the call. */
-    struct buf read_buffer;  /* For records read from a log. */
+    /* These buffers are reused to save allocations. */
+    struct buf read_buffer;  /* See "Scans" in "Log storage". */
     struct buf write_buffer; /* For the record of a client's write. */
     uint8_t receive_buffer[READ_SIZE];
 
@@ -1532,6 +1531,10 @@ static bool is_out_of_files(int error) {
     return error == EMFILE || error == ENFILE;
 }
 
+static uint64_t file_length(int fd) {
+    return (uint64_t)lseek(fd, 0, SEEK_END);
+}
+
 /* Read up to `len` bytes at an offset, and return how many were read. An I/O
  * error looks like the end of the file, which callers treat as corruption. */
 static size_t file_read_at(int fd, void *data, size_t len, uint64_t offset) {
@@ -1591,7 +1594,7 @@ static bool reserve_file_create(const char *name, uint64_t size) {
 
     if (fd < 0)
         return !is_out_of_space(errno);
-    if ((uint64_t)lseek(fd, 0, SEEK_END) < size)
+    if (file_length(fd) < size)
         error = posix_fallocate(fd, 0, (off_t)size);
     close(fd);
     if (!is_out_of_space(error))
@@ -1762,39 +1765,39 @@ static bool record_decode(struct slice input, struct record *record) {
            checksum(record->value.data, record->value.len, 0);
 }
 
-/* ---- Scans, which read a log sequentially through a buffer. */
+/* ---- Scans, which read a log sequentially.
+ *
+ * All scans share node->read_buffer, so only one scan can be in use at a time.
+ * A record that has been read points into that buffer, and is valid until the
+ * next record is read from any log. */
 
 enum scan_depth { PREFIX_ONLY, WHOLE_RECORD };
 
 struct scan {
     int fd;
-    uint64_t offset; /* The next record. */
+    uint64_t version; /* The version of the previous record, if known. */
+    uint64_t offset;  /* The file offset of the next record. */
     uint64_t end;
-    struct buf *buffer;
     uint64_t buffer_offset; /* The file offset of the buffer's first byte. */
 };
 
-static struct scan scan_begin(const struct log *log, uint64_t offset,
-                              struct buf *buffer) {
-    buffer->len = 0;
+static struct scan scan_begin(const struct log *log, uint64_t offset) {
+    node->read_buffer.len = 0;
     return (struct scan){.fd = log->fd,
                          .offset = offset,
                          .end = log->size,
-                         .buffer = buffer,
                          .buffer_offset = offset};
 }
 
 /* Return at least `len` bytes from the current offset on, or fewer if the scan
  * ends before that. */
 static struct slice scan_peek(struct scan *scan, size_t len) {
-    struct buf *buffer = scan->buffer;
-    uint64_t remaining = scan->end - scan->offset;
-    uint64_t wanted_end = scan->offset + min(len, remaining);
-    bool is_buffered = scan->offset >= scan->buffer_offset &&
-                       wanted_end <= scan->buffer_offset + buffer->len;
+    struct buf *buffer = &node->read_buffer;
+    uint64_t wanted_end = min(scan->offset + len, scan->end);
 
-    if (!is_buffered) {
-        size_t read_len = (size_t)min(max(len, READ_SIZE), remaining);
+    if (wanted_end > scan->buffer_offset + buffer->len) {
+        size_t read_len =
+            (size_t)min(max(len, READ_SIZE), scan->end - scan->offset);
 
         buffer->len = 0;
         buf_reserve(buffer, read_len);
@@ -1806,21 +1809,29 @@ static struct slice scan_peek(struct scan *scan, size_t len) {
                       (size_t)(scan->offset - scan->buffer_offset));
 }
 
-/* Read the next record, which stays valid until the buffer is used again.
- * Return false, without advancing, at the end or at a corrupt record. */
+/* Decode the prefix of the next record, without advancing. Return false unless
+ * the prefix is valid, the record is newer than the previous record, and the
+ * record ends within the scan. */
+static bool scan_peek_record(struct scan *scan, struct record *record) {
+    return record_decode_prefix(scan_peek(scan, RECORD_PREFIX_MAX), record) &&
+           record->version > scan->version &&
+           scan->offset + record->encoded.len <= scan->end;
+}
+
+/* Read the next record. Return false, without advancing, at the end of the scan
+ * or at a corrupt record. */
 static bool scan_next(struct scan *scan, enum scan_depth depth,
                       struct record *record) {
-    if (!record_decode_prefix(scan_peek(scan, RECORD_PREFIX_MAX), record))
-        return false;
-    size_t size = record->encoded.len;
-    if (size > scan->end - scan->offset)
+    if (!scan_peek_record(scan, record))
         return false;
 
     /* A manifest's value is needed for indexing, so it is always verified. */
     bool needs_value = depth == WHOLE_RECORD || record->kind == RECORD_MANIFEST;
-    if (needs_value && !record_decode(scan_peek(scan, size), record))
+    if (needs_value &&
+        !record_decode(scan_peek(scan, record->encoded.len), record))
         return false;
-    scan->offset += size;
+    scan->version = record->version;
+    scan->offset += record->encoded.len;
     return true;
 }
 
@@ -2088,9 +2099,9 @@ static void log_forget_records(struct log *log) {
 
 /* Turn an open file whose first write has failed into an empty log again. */
 static void log_remove_torn_header(const struct log *log) {
-    off_t size = node->identity == IDENTITY_JOINED ? 0 : LOG_MAGIC_SIZE;
+    unsigned size = node->identity == IDENTITY_JOINED ? 0 : LOG_MAGIC_SIZE;
 
-    if (lseek(log->fd, 0, SEEK_END) > size && ftruncate(log->fd, size) != 0)
+    if (file_length(log->fd) > size && ftruncate(log->fd, size) != 0)
         server_log("warning", "cannot truncate %s: %s", log->name,
                    strerror(errno));
 }
@@ -2199,12 +2210,11 @@ static bool log_is_partial_copy(const struct log *log) {
     return log->last_version < log->compaction_horizon;
 }
 
-/* Read the record that an index entry points to into `buffer`. If the record is
- * unreadable, mark the log as corrupt and return false. */
+/* Read the record that an index entry points to. If the record is unreadable,
+ * mark the log as corrupt and return false. */
 static bool log_read(struct log *log, const struct index_entry *entry,
-                     enum scan_depth depth, struct buf *buffer,
-                     struct record *record) {
-    struct scan scan = scan_begin(log, entry->offset, buffer);
+                     enum scan_depth depth, struct record *record) {
+    struct scan scan = scan_begin(log, entry->offset);
 
     /* Fill the buffer first, so that a single pread() is enough. */
     scan.end = entry->offset + entry->size;
@@ -2220,7 +2230,7 @@ static uint64_t log_read_version(struct log *log,
                                  const struct index_entry *entry) {
     struct record record;
 
-    if (!log_read(log, entry, PREFIX_ONLY, &node->read_buffer, &record))
+    if (!log_read(log, entry, PREFIX_ONLY, &record))
         return 0;
     return record.version;
 }
@@ -2239,7 +2249,7 @@ static bool log_seek(struct log *log, uint64_t version,
         i--;
     *position = log->sparse_index[i];
 
-    struct scan scan = scan_begin(log, position->offset, &node->read_buffer);
+    struct scan scan = scan_begin(log, position->offset);
     struct record record;
     while (scan_next(&scan, PREFIX_ONLY, &record)) {
         if (record.version > version)
@@ -2593,7 +2603,7 @@ static bool log_may_be_blank(const struct log *log) {
      * etcd. */
     if (node_is_standalone() && node->identity != IDENTITY_JOINED)
         return false;
-    if (lseek(log->fd, 0, SEEK_END) == 0)
+    if (file_length(log->fd) == 0)
         return true;
 
     /* There is data after the blank header. Most likely a power failure tore
@@ -2631,7 +2641,7 @@ static void recovery_open(struct log *log) {
     case LOG_HEADER_MAGIC_ONLY:
         break;
     }
-    if (lseek(log->fd, 0, SEEK_END) > LOG_MAGIC_SIZE) {
+    if (file_length(log->fd) > LOG_MAGIC_SIZE) {
         bool is_kept =
             node->identity == IDENTITY_JOINED && log_keep_as_bad(log);
 
@@ -2648,58 +2658,50 @@ static void recovery_open(struct log *log) {
     log->fd = -1;
 }
 
-/* Truncate the file after the last record that has been indexed. */
+/* Deal with an unreadable or missing record at log->size, by truncating the
+ * file there. Exit instead if the record is corrupt and we are starting up. */
 static void recovery_truncate(struct log *log) {
-    log->synced_version = min(log->synced_version, log->last_version);
-
-    int error = log_write_header(log);
-    if (error == 0 && ftruncate(log->fd, (off_t)log->size) != 0)
-        error = errno;
-    if (error != 0)
-        log->io_error = error;
-}
-
-/* Deal with an unreadable or missing record at log->size, and end the scan. */
-static void recovery_handle_bad_record(struct log *log, struct scan *scan) {
     bool is_torn_write = log->last_version >= log->synced_version;
 
-    /* Corruption is fatal only at startup. Any later scan follows a TRUNCATE,
-     * and the leader will resend the records that we drop here. */
+    /* Any scan after startup follows a TRUNCATE message. The leader will then
+     * send us the records that we drop here. */
     if (!is_torn_write && !node->recovery.is_startup_done)
         exit_corrupt_log(log, log->size);
     server_log("warning",
                "truncating %s: file=%s offset=%" PRIu64 " bytes=%" PRIu64,
                is_torn_write ? "a torn write" : "a corrupt record", log->name,
-               log->size, scan->end - log->size);
-    recovery_truncate(log);
-    scan->offset = scan->end;
+               log->size, file_length(log->fd) - log->size);
+    log->synced_version = min(log->synced_version, log->last_version);
+
+    int error = log_write_header(log);
+    if (error != 0)
+        log->io_error = error;
+    else if (ftruncate(log->fd, (off_t)log->size) != 0)
+        log->io_error = errno;
 }
 
 /* Index more of a log until the deadline. Return true if the log is done. */
 static bool recovery_scan(struct log *log, uint64_t deadline) {
-    struct scan scan = scan_begin(log, log->size, &node->read_buffer);
+    struct scan scan = scan_begin(log, log->size);
     struct record record;
 
-    scan.end = (uint64_t)lseek(log->fd, 0, SEEK_END);
-    while (scan.offset < scan.end && now_ms() < deadline) {
-        /* A synced value cannot be torn, so we verify it only when it is read.
-         * That keeps startup fast. */
+    scan.version = log->last_version;
+    scan.end = file_length(log->fd);
+    while (now_ms() < deadline) {
+        /* A synced value cannot be torn, so we verify the value only when a
+         * client reads it. That keeps startup fast. */
         bool is_synced = log->last_version < log->synced_version;
-        bool is_readable =
-            scan_next(&scan, is_synced ? PREFIX_ONLY : WHOLE_RECORD, &record);
 
-        if (is_readable && record.version > log->last_version)
-            log_index_record(log, &record);
-        else
-            recovery_handle_bad_record(log, &scan);
+        if (!scan_next(&scan, is_synced ? PREFIX_ONLY : WHOLE_RECORD,
+                       &record)) {
+            /* The file must end here, unless a synced record is still due. */
+            if (scan.offset < scan.end || is_synced)
+                recovery_truncate(log);
+            return true;
+        }
+        log_index_record(log, &record);
     }
-    if (scan.offset < scan.end)
-        return false;
-
-    /* The file may end before the last record that was synced. */
-    if (log->last_version < log->synced_version)
-        recovery_handle_bad_record(log, &scan);
-    return true;
+    return false;
 }
 
 /* Spend a few milliseconds on the logs that are not indexed yet. */
@@ -3987,7 +3989,7 @@ static void log_create_file(const char *name, bool needs_magic) {
     int fd = open(name, O_WRONLY | O_CREAT | O_CLOEXEC, 0666);
     int error = fd < 0 ? errno : 0;
 
-    if (error == 0 && needs_magic && lseek(fd, 0, SEEK_END) == 0) {
+    if (error == 0 && needs_magic && file_length(fd) == 0) {
         error = file_write_at(fd, LOG_MAGIC, LOG_MAGIC_SIZE, 0);
         if (error == 0 && fsync(fd) != 0)
             error = errno;
@@ -5415,8 +5417,7 @@ static void leader_accept_partial_copy(struct partition *partition) {
 static void leader_send_backlog(struct partition *partition,
                                 struct progress *progress) {
     struct log *log = &partition->log;
-    struct scan scan =
-        scan_begin(log, progress->next_offset, &node->read_buffer);
+    struct scan scan = scan_begin(log, progress->next_offset);
     struct record record;
 
     while (progress->next_offset < log->size &&
@@ -5767,7 +5768,7 @@ static bool compaction_must_keep(const struct compaction *compaction,
 static bool compaction_copy_batch(struct compaction *compaction,
                                   int max_records) {
     struct log *log = &compaction->partition->log;
-    struct scan scan = scan_begin(log, compaction->offset, &node->read_buffer);
+    struct scan scan = scan_begin(log, compaction->offset);
     uint64_t batch_end = scan.offset + COMPACT_BATCH_BYTES;
     uint64_t pace_end = scan.offset + COMPACT_PACE * compaction->appended_bytes;
     struct record record;
@@ -7975,7 +7976,7 @@ static void list_execute(struct partition *partition, struct request *request,
         if (!index_is_occupied(&log->index, position) ||
             entry->kind == RECORD_CHUNK)
             continue;
-        if (!log_read(log, entry, PREFIX_ONLY, &node->read_buffer, &record)) {
+        if (!log_read(log, entry, PREFIX_ONLY, &record)) {
             request_fail(request, ERR_UNAVAILABLE, "");
             buf_free(&lines);
             return;
@@ -8214,7 +8215,7 @@ static void request_complete(struct partition *partition,
     } else if (outcome->entry.size == 0) {
         request_respond(request, result);
     } else if (log_read(&partition->log, &outcome->entry, WHOLE_RECORD,
-                        &node->read_buffer, &record)) {
+                        &record)) {
         result.body = record.encoded;
         request_respond(request, result);
     } else if (partition->replicas->count > 1 && !request->is_from_peer) {
@@ -10461,7 +10462,7 @@ static void log_dump(const char *path) {
     struct record record;
 
     enum log_header_result result = log_read_header(log.fd, &header);
-    log.size = (uint64_t)lseek(log.fd, 0, SEEK_END);
+    log.size = file_length(log.fd);
     if (result == LOG_HEADER_MAGIC_ONLY || log.size == 0)
         return; /* The log has no records. */
     if (result != LOG_HEADER_VALID)
@@ -10469,7 +10470,7 @@ static void log_dump(const char *path) {
                   path);
     node->cluster.id = header.cluster_id;
 
-    struct scan scan = scan_begin(&log, LOG_HEADER_SIZE, &node->read_buffer);
+    struct scan scan = scan_begin(&log, LOG_HEADER_SIZE);
     while (scan_next(&scan, WHOLE_RECORD, &record)) {
         struct buf key = {0};
 
@@ -10496,16 +10497,16 @@ static void log_dump(const char *path) {
  * replicated log must have no gaps. The leader supplies the rest later. On a
  * standalone node it keeps every record that is readable. */
 
-/* Return true if all records up to the synced version are readable. Anything
- * wrong after that is a torn write, which recovery handles. */
+/* Return true if all records up to the synced version are readable. A bad
+ * record after the synced version is a torn write, which recovery handles. */
 static bool salvage_is_intact(const struct log *log) {
-    struct scan scan = scan_begin(log, LOG_HEADER_SIZE, &node->read_buffer);
+    struct scan scan = scan_begin(log, LOG_HEADER_SIZE);
     struct record record;
-    uint64_t version = 0;
 
-    while (scan_next(&scan, WHOLE_RECORD, &record) && record.version > version)
-        version = record.version;
-    return version >= log->synced_version;
+    while (scan.version < log->synced_version)
+        if (!scan_next(&scan, WHOLE_RECORD, &record))
+            return false;
+    return true;
 }
 
 static void salvage_append(struct log *copy, const struct record *record) {
@@ -10531,20 +10532,6 @@ static void salvage_delete_key(struct log *copy, const struct record *lost) {
     buf_free(&encoded);
 }
 
-/* Advance a scan to the next record that has a valid prefix and is newer than
- * `version`, and decode that prefix. Return false if there is none. */
-static bool salvage_find_record(struct scan *scan, uint64_t version,
-                                struct record *record) {
-    for (; scan->offset < scan->end; scan->offset++) {
-        if (!record_decode_prefix(scan_peek(scan, RECORD_PREFIX_MAX), record))
-            continue;
-        if (record->version > version &&
-            record->encoded.len <= scan->end - scan->offset)
-            return true;
-    }
-    return false;
-}
-
 static void salvage_report_gap(const struct log *log, uint64_t start,
                                uint64_t end) {
     if (end > start)
@@ -10559,24 +10546,30 @@ static void salvage_report_gap(const struct log *log, uint64_t start,
  * the large value is current again and needs its chunks. Chunks that are still
  * orphans will be dropped again when the node runs. */
 static void salvage_copy_readable(const struct log *log, struct log *copy) {
-    struct scan scan = scan_begin(log, LOG_HEADER_SIZE, &node->read_buffer);
+    struct scan scan = scan_begin(log, LOG_HEADER_SIZE);
     uint64_t gap_start = scan.offset;
     struct record record;
 
-    while (salvage_find_record(&scan, copy->last_version, &record)) {
-        size_t size = record.encoded.len;
-        bool is_readable = record_decode(scan_peek(&scan, size), &record);
-        bool is_value =
-            record.kind == RECORD_VALUE || record.kind == RECORD_MANIFEST;
+    while (scan.offset < scan.end) {
+        /* After a corrupt prefix, the next record may begin at any byte. */
+        if (!scan_peek_record(&scan, &record)) {
+            scan.offset++;
+            continue;
+        }
+        bool is_readable =
+            record_decode(scan_peek(&scan, record.encoded.len), &record);
         bool is_usable = is_readable && record.kind != RECORD_DROP &&
                          upload_can_continue(copy, &record);
+        bool is_value =
+            record.kind == RECORD_VALUE || record.kind == RECORD_MANIFEST;
 
         salvage_report_gap(log, gap_start, scan.offset);
         if (is_usable)
             salvage_append(copy, &record);
         else if (is_value && record.version <= log->synced_version)
             salvage_delete_key(copy, &record);
-        scan.offset += size;
+        scan.version = copy->last_version;
+        scan.offset += record.encoded.len;
         gap_start = scan.offset;
     }
     salvage_report_gap(log, gap_start, scan.end);
@@ -10584,11 +10577,10 @@ static void salvage_copy_readable(const struct log *log, struct log *copy) {
 
 /* Copy a replicated log up to its first bad record. */
 static void salvage_copy_prefix(const struct log *log, struct log *copy) {
-    struct scan scan = scan_begin(log, LOG_HEADER_SIZE, &node->read_buffer);
+    struct scan scan = scan_begin(log, LOG_HEADER_SIZE);
     struct record record;
 
-    while (scan_next(&scan, WHOLE_RECORD, &record) &&
-           record.version > copy->last_version)
+    while (scan_next(&scan, WHOLE_RECORD, &record))
         salvage_append(copy, &record);
     salvage_report_gap(log, copy->size, log->size);
 }
@@ -10649,7 +10641,7 @@ static bool salvage_log(struct log *log) {
         return true;
     }
     enum log_header_result result = log_read_header(log->fd, &header);
-    log->size = max((uint64_t)lseek(log->fd, 0, SEEK_END), LOG_HEADER_SIZE);
+    log->size = max(file_length(log->fd), LOG_HEADER_SIZE);
     log->synced_version = UINT64_MAX; /* Unless the header says otherwise. */
     if (result == LOG_HEADER_VALID) {
         exit_if_foreign_log(log, &header);
