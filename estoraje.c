@@ -1464,7 +1464,7 @@ static void error_format(char message[MESSAGE_TEXT_MAX], enum error error,
  *   Offset  Size  Contents
  *        0     8  LOG_MAGIC, which identifies the format
  *        8     8  cluster id
- *       16     4  partition id
+ *       16     8  partition id
  *       24     8  compaction horizon
  *       32     8  synced version
  *       56     8  checksum of the preceding bytes
@@ -1529,6 +1529,11 @@ static int file_write_at(int fd, const void *data, size_t len,
 
 static bool is_out_of_files(int error) {
     return error == EMFILE || error == ENFILE;
+}
+
+static void NORETURN exit_cannot_write(const char *name, int error) {
+    exit_with(EXIT_FAILURE, "cannot write %s/%s: %s", node->flags.data_path,
+              name, strerror(error));
 }
 
 static uint64_t file_length(int fd) {
@@ -2012,61 +2017,41 @@ static int log_write_at(struct log *log, const void *data, size_t len,
 
 /* ---- The log's header. */
 
+/* The header as it is stored. The integers are little-endian. */
 struct log_header {
-    unsigned format;
-    uint64_t cluster_id;
-    unsigned partition_id;
-    uint64_t compaction_horizon, synced_version;
+    uint8_t magic[LOG_MAGIC_SIZE], cluster_id[8], partition_id[8];
+    uint8_t compaction_horizon[8], synced_version[8];
+    uint8_t unused[16], checksum[8];
 };
 
-enum log_header_result {
-    LOG_HEADER_VALID,
-    LOG_HEADER_MAGIC_ONLY,
-    LOG_HEADER_BLANK, /* Nothing, or zeros from a torn write. */
-    LOG_HEADER_OTHER_FORMAT,
-    LOG_HEADER_CORRUPT
-};
+static uint64_t log_header_checksum(const struct log_header *header) {
+    return checksum(header, offsetof(struct log_header, checksum), 0);
+}
+
+static bool log_header_is_valid(const struct log_header *header) {
+    return memcmp(header->magic, LOG_MAGIC, LOG_MAGIC_SIZE) == 0 &&
+           get64(header->checksum) == log_header_checksum(header);
+}
 
 /* Write the header from the log's fields. Return 0 or an errno. */
 static int log_write_header(struct log *log) {
-    uint8_t bytes[LOG_HEADER_SIZE] = LOG_MAGIC;
+    struct log_header header = {.magic = LOG_MAGIC};
 
-    put64(bytes + 8, node->cluster.id);
-    put32(bytes + 16, log->partition_id);
-    put64(bytes + 24, log->compaction_horizon);
-    put64(bytes + 32, log->synced_version);
-    put64(bytes + 56, checksum(bytes, 56, 0));
-    return log_write_at(log, bytes, sizeof bytes, 0);
+    put64(header.cluster_id, node->cluster.id);
+    put64(header.partition_id, log->partition_id);
+    put64(header.compaction_horizon, log->compaction_horizon);
+    put64(header.synced_version, log->synced_version);
+    put64(header.checksum, log_header_checksum(&header));
+    return log_write_at(log, &header, sizeof header, 0);
 }
 
-static enum log_header_result log_read_header(int fd,
-                                              struct log_header *header) {
-    static const uint8_t zeros[LOG_HEADER_SIZE],
-        magic_only[LOG_HEADER_SIZE] = LOG_MAGIC;
-    uint8_t bytes[LOG_HEADER_SIZE] = {0};
-    ssize_t len = pread(fd, bytes, sizeof bytes, 0);
+/* Return what the file of an empty log contains. We check the identity too,
+ * because -salvage opens a cluster's directory without etcd. */
+static struct slice empty_log_contents(void) {
+    bool needs_magic =
+        node_is_standalone() && node->identity != IDENTITY_JOINED;
 
-    if (len < 0)
-        return LOG_HEADER_CORRUPT;
-    if (memcmp(bytes, zeros, sizeof bytes) == 0)
-        return LOG_HEADER_BLANK;
-    if (memcmp(bytes, magic_only, sizeof bytes) == 0)
-        return LOG_HEADER_MAGIC_ONLY;
-
-    uint8_t format_digit = bytes[LOG_MAGIC_SIZE - 1];
-    if (memcmp(bytes, LOG_MAGIC, LOG_MAGIC_SIZE - 1) != 0 ||
-        !isdigit(format_digit))
-        return LOG_HEADER_CORRUPT;
-    header->format = (unsigned)(format_digit - '0');
-    if (header->format != DISK_FORMAT)
-        return LOG_HEADER_OTHER_FORMAT;
-    if (len < LOG_HEADER_SIZE || get64(bytes + 56) != checksum(bytes, 56, 0))
-        return LOG_HEADER_CORRUPT;
-    header->cluster_id = get64(bytes + 8);
-    header->partition_id = get32(bytes + 16);
-    header->compaction_horizon = get64(bytes + 24);
-    header->synced_version = get64(bytes + 32);
-    return LOG_HEADER_VALID;
+    return slice_of(needs_magic ? LOG_MAGIC : "");
 }
 
 /* ---- Appending and reading. */
@@ -2097,25 +2082,20 @@ static void log_forget_records(struct log *log) {
     log->orphans.count = 0;
 }
 
-/* Turn an open file whose first write has failed into an empty log again. */
-static void log_remove_torn_header(const struct log *log) {
-    unsigned size = node->identity == IDENTITY_JOINED ? 0 : LOG_MAGIC_SIZE;
-
-    if (file_length(log->fd) > size && ftruncate(log->fd, size) != 0)
-        server_log("warning", "cannot truncate %s: %s", log->name,
-                   strerror(errno));
-}
-
 /* Open the file of an empty log and write its header. Return 0 or an errno. */
 static int log_start_file(struct log *log) {
     int error = log_write_header(log);
 
     log->is_name_unsynced = true;
-    if (error != 0 && log->fd >= 0) {
-        log_remove_torn_header(log);
-        close(log->fd);
-        log->fd = -1;
-    }
+    if (error == 0 || log->fd < 0)
+        return error;
+
+    /* Recovery would take a partly written header for corruption. */
+    if (ftruncate(log->fd, (off_t)empty_log_contents().len) != 0)
+        server_log("warning", "cannot truncate %s: %s", log->name,
+                   strerror(errno));
+    close(log->fd);
+    log->fd = -1;
     return error;
 }
 
@@ -2562,25 +2542,6 @@ static void NORETURN exit_other_format(const char *name, unsigned format) {
               node->flags.data_path, name, format, DISK_FORMAT);
 }
 
-static void exit_if_foreign_log(const struct log *log,
-                                const struct log_header *header) {
-    if (header->cluster_id != node->cluster.id ||
-        header->partition_id != log->partition_id)
-        exit_with(EXIT_FAILURE,
-                  "%s/%s belongs to another cluster or partition; restore it "
-                  "and the file \"node\" from the same backup",
-                  node->flags.data_path, log->name);
-}
-
-/* Open a log's file for reading and writing. Return false if it is missing. */
-static bool log_open_existing(struct log *log) {
-    log->fd = open(log->name, O_RDWR | O_CLOEXEC);
-    if (log->fd < 0 && errno != ENOENT)
-        exit_with(EXIT_FAILURE, "cannot open %s/%s: %s", node->flags.data_path,
-                  log->name, strerror(errno));
-    return log->fd >= 0;
-}
-
 /* Keep a log's file as NNN.bad, before it is replaced. Return false on failure,
  * for example if that name is taken. We use a hard link, so that the log is not
  * missing if we crash before we have replaced it. */
@@ -2598,10 +2559,7 @@ static bool log_may_be_blank(const struct log *log) {
     if (!node_has_logs())
         return true;
 
-    /* A standalone node's files always have the magic bytes. The identity
-     * matters too, because -salvage opens a cluster's directory without
-     * etcd. */
-    if (node_is_standalone() && node->identity != IDENTITY_JOINED)
+    if (empty_log_contents().len > 0)
         return false;
     if (file_length(log->fd) == 0)
         return true;
@@ -2612,35 +2570,65 @@ static bool log_may_be_blank(const struct log *log) {
     return node->cluster.replication_factor > 1;
 }
 
-/* Open a log's file and read its header. If the log is empty, log->fd stays -1.
- * Exit if the file is missing, corrupt or from somewhere else. */
+/* What the beginning of a log's file says about the log. */
+enum log_condition { LOG_MISSING, LOG_EMPTY, LOG_HAS_HEADER, LOG_BAD_HEADER };
+
+/* Open a log's file, and load the header into `log` if the header is valid.
+ * Exit if the file cannot be opened or does not belong in this directory. */
+static enum log_condition log_open(struct log *log) {
+    static const struct log_header blank, magic_only = {.magic = LOG_MAGIC};
+    struct log_header header = blank;
+
+    log->fd = open(log->name, O_RDWR | O_CLOEXEC);
+    if (log->fd < 0 && errno == ENOENT)
+        return LOG_MISSING;
+    if (log->fd < 0)
+        exit_with(EXIT_FAILURE, "cannot open %s/%s: %s", node->flags.data_path,
+                  log->name, strerror(errno));
+    if (pread(log->fd, &header, sizeof header, 0) < 0)
+        return LOG_BAD_HEADER;
+    if (memcmp(&header, &magic_only, sizeof header) == 0)
+        return LOG_EMPTY;
+    if (memcmp(&header, &blank, sizeof header) == 0 && log_may_be_blank(log))
+        return LOG_EMPTY;
+
+    /* -salvage relies on the format in the file "node", and treats a different
+     * format digit as corruption. */
+    uint8_t digit = header.magic[LOG_MAGIC_SIZE - 1];
+    bool has_format =
+        memcmp(header.magic, LOG_MAGIC, LOG_MAGIC_SIZE - 1) == 0 &&
+        isdigit(digit);
+    if (has_format && digit - '0' != DISK_FORMAT && !node->flags.salvage)
+        exit_other_format(log->name, digit - '0');
+    if (!log_header_is_valid(&header))
+        return LOG_BAD_HEADER;
+    if (get64(header.cluster_id) != node->cluster.id ||
+        get64(header.partition_id) != log->partition_id)
+        exit_with(EXIT_FAILURE,
+                  "%s/%s belongs to another cluster or partition; restore it "
+                  "and the file \"node\" from the same backup",
+                  node->flags.data_path, log->name);
+    log->compaction_horizon = get64(header.compaction_horizon);
+    log->synced_version = get64(header.synced_version);
+    return LOG_HAS_HEADER;
+}
+
+/* Open a log at startup. If the log is empty, log->fd stays -1. Exit if the
+ * file is missing or its header is corrupt. */
 static void recovery_open(struct log *log) {
     const char *path = node->flags.data_path;
-    struct log_header header;
+    enum log_condition condition = log_open(log);
 
-    if (!log_open_existing(log)) {
-        if (!node_has_logs())
-            return; /* This is our first start. */
+    if (condition == LOG_MISSING && node_has_logs())
         exit_with(EXIT_FAILURE, "%s/%s is missing; " SALVAGE_ADVICE, path,
                   log->name, path);
-    }
-    switch (log_read_header(log->fd, &header)) {
-    case LOG_HEADER_VALID:
-        exit_if_foreign_log(log, &header);
-        log->compaction_horizon = header.compaction_horizon;
-        log->synced_version = header.synced_version;
-        return;
-    case LOG_HEADER_OTHER_FORMAT:
-        exit_other_format(log->name, header.format);
-    case LOG_HEADER_CORRUPT:
+    if (condition == LOG_BAD_HEADER)
         exit_corrupt_log(log, 0);
-    case LOG_HEADER_BLANK:
-        if (!log_may_be_blank(log))
-            exit_corrupt_log(log, 0);
-        break;
-    case LOG_HEADER_MAGIC_ONLY:
-        break;
-    }
+    if (condition != LOG_EMPTY)
+        return;
+
+    /* We replace the file instead of truncating it, because NNN.bad is another
+     * name for the same file. */
     if (file_length(log->fd) > LOG_MAGIC_SIZE) {
         bool is_kept =
             node->identity == IDENTITY_JOINED && log_keep_as_bad(log);
@@ -2649,10 +2637,9 @@ static void recovery_open(struct log *log) {
                    "discarding a log without a header, probably a torn write: "
                    "file=%s kept_as_bad=%s",
                    log->name, is_kept ? "yes" : "no");
-        if (is_kept)
-            file_replace(log->name, empty_slice, UNSYNCED);
-        else
-            log_remove_torn_header(log);
+        int error = file_replace(log->name, empty_log_contents(), SYNCED);
+        if (error != 0)
+            exit_cannot_write(log->name, error);
     }
     close(log->fd);
     log->fd = -1;
@@ -3877,18 +3864,13 @@ static struct view *view_parse(struct slice text) {
 
 #define ETCD_DIRECTORY_FORMAT "etcd-%" PRIu64 /* Ends with the generation. */
 
-static void NORETURN exit_cannot_write(const char *name, int error) {
-    exit_with(EXIT_FAILURE, "cannot write %s/%s: %s", node->flags.data_path,
-              name, strerror(error));
-}
-
 /* Read a small file into a buffer, which stays empty if that is impossible. */
 static void file_read(const char *name, struct buf *text) {
     int fd = open(name, O_RDONLY | O_CLOEXEC);
 
     if (fd < 0)
         return;
-    size_t size = min((uint64_t)lseek(fd, 0, SEEK_END), VIEW_TEXT_MAX);
+    size_t size = min(file_length(fd), VIEW_TEXT_MAX);
     text->len = file_read_at(fd, buf_reserve(text, size + 1), size, 0);
     close(fd);
 }
@@ -3985,11 +3967,11 @@ static void identity_save(enum identity_state state) {
 }
 
 /* Create the file of an empty log, unless the file exists and has contents. */
-static void log_create_file(const char *name, bool needs_magic) {
+static void log_create_file(const char *name) {
     int fd = open(name, O_WRONLY | O_CREAT | O_CLOEXEC, 0666);
     int error = fd < 0 ? errno : 0;
 
-    if (error == 0 && needs_magic && file_length(fd) == 0) {
+    if (error == 0 && file_length(fd) < empty_log_contents().len) {
         error = file_write_at(fd, LOG_MAGIC, LOG_MAGIC_SIZE, 0);
         if (error == 0 && fsync(fd) != 0)
             error = errno;
@@ -4002,11 +3984,8 @@ static void log_create_file(const char *name, bool needs_magic) {
 /* Create all missing logs. They must be durable before the identity is saved,
  * because from then on a missing log is an error. */
 static void logs_create_files(void) {
-    bool needs_magic =
-        node_is_standalone() && node->identity != IDENTITY_JOINED;
-
     for (unsigned i = 0; i < node->partition_count; i++)
-        log_create_file(node->partitions[i].log.name, needs_magic);
+        log_create_file(node->partitions[i].log.name);
     if (fsync(node->disk.directory_fd) != 0)
         exit_cannot_write(".", errno);
 }
@@ -10458,17 +10437,17 @@ static void log_dump(const char *path) {
                                              [RECORD_CHUNK] = "CHUNK",
                                              [RECORD_DROP] = "DROP"};
     struct log log = {.fd = open(path, O_RDONLY | O_CLOEXEC)};
-    struct log_header header;
+    struct log_header header = {0};
     struct record record;
 
-    enum log_header_result result = log_read_header(log.fd, &header);
     log.size = file_length(log.fd);
-    if (result == LOG_HEADER_MAGIC_ONLY || log.size == 0)
+    if (log.size <= LOG_MAGIC_SIZE)
         return; /* The log has no records. */
-    if (result != LOG_HEADER_VALID)
+    file_read_at(log.fd, &header, sizeof header, 0);
+    if (!log_header_is_valid(&header))
         exit_with(EXIT_FAILURE, "%s is unreadable or is not an estoraje log",
                   path);
-    node->cluster.id = header.cluster_id;
+    node->cluster.id = get64(header.cluster_id);
 
     struct scan scan = scan_begin(&log, LOG_HEADER_SIZE);
     while (scan_next(&scan, WHOLE_RECORD, &record)) {
@@ -10632,28 +10611,19 @@ static void salvage_rewrite(const struct log *log, bool has_header) {
 
 /* Check one log, and repair it if necessary. Return true if it was repaired. */
 static bool salvage_log(struct log *log) {
-    struct log_header header;
-    bool is_intact = false;
+    log->synced_version = UINT64_MAX; /* Unless the header says otherwise. */
+    enum log_condition condition = log_open(log);
 
-    if (!log_open_existing(log)) {
-        log_create_file(log->name, node->identity != IDENTITY_JOINED);
-        printf("%s: missing; created an empty log\n", log->name);
+    if (condition == LOG_MISSING) {
+        printf("%s: missing; creating an empty log\n", log->name);
         return true;
     }
-    enum log_header_result result = log_read_header(log->fd, &header);
-    log->size = max(file_length(log->fd), LOG_HEADER_SIZE);
-    log->synced_version = UINT64_MAX; /* Unless the header says otherwise. */
-    if (result == LOG_HEADER_VALID) {
-        exit_if_foreign_log(log, &header);
-        log->compaction_horizon = header.compaction_horizon;
-        log->synced_version = header.synced_version;
-        is_intact = salvage_is_intact(log);
-    }
-    if (result == LOG_HEADER_MAGIC_ONLY ||
-        (result == LOG_HEADER_BLANK && log_may_be_blank(log)))
-        is_intact = true;
+    log->size = file_length(log->fd);
+    bool has_header = condition == LOG_HAS_HEADER;
+    bool is_intact =
+        has_header ? salvage_is_intact(log) : condition == LOG_EMPTY;
     if (!is_intact)
-        salvage_rewrite(log, result == LOG_HEADER_VALID);
+        salvage_rewrite(log, has_header);
     close(log->fd);
     return !is_intact;
 }
@@ -10670,8 +10640,7 @@ static void directory_salvage(const char *path) {
     for (unsigned i = 0; i < node->partition_count; i++)
         if (salvage_log(&node->partitions[i].log))
             repaired_count++;
-    if (fsync(node->disk.directory_fd) != 0)
-        exit_cannot_write(".", errno);
+    logs_create_files(); /* This also syncs the names of the rewritten logs. */
     printf("repaired %u of %u logs\n", repaired_count, node->partition_count);
     if (repaired_count > 0 && node->identity != IDENTITY_JOINED)
         puts("a key with a dropped value is now deleted, unless it has a newer "
