@@ -10428,6 +10428,17 @@ static void view_load(void) {
 
 /* ---- Printing a log. */
 
+/* Return a key as a percent-encoded string, which is valid until
+ * node->write_buffer is used again. */
+static const char *key_to_text(struct slice key) {
+    struct buf *text = &node->write_buffer;
+
+    text->len = 0;
+    percent_encode(text, key);
+    *buf_extend(text, 1) = '\0';
+    return (const char *)text->data;
+}
+
 /* Implement -dump. Print one line per record, with its offset, version, kind,
  * key, content type and the size of its value. */
 static void log_dump(const char *path) {
@@ -10450,18 +10461,12 @@ static void log_dump(const char *path) {
     node->cluster.id = get64(header.cluster_id);
 
     struct scan scan = scan_begin(&log, LOG_HEADER_SIZE);
-    while (scan_next(&scan, WHOLE_RECORD, &record)) {
-        struct buf key = {0};
-
-        buf_add_text(&key, "/");
-        percent_encode(&key, record.key);
-        printf("%" PRIu64 " %016" PRIx64 " %s %.*s \"%.*s\" %zu\n",
+    while (scan_next(&scan, WHOLE_RECORD, &record))
+        printf("%" PRIu64 " %016" PRIx64 " %s /%s \"%.*s\" %zu\n",
                scan.offset - record.encoded.len, record.version,
-               kind_names[record.kind], (int)key.len, (const char *)key.data,
+               kind_names[record.kind], key_to_text(record.key),
                (int)record.content_type.len,
                (const char *)record.content_type.data, record.value.len);
-        buf_free(&key);
-    }
     if (scan.offset < scan.end)
         exit_with(EXIT_FAILURE, "%s is corrupt at byte %" PRIu64, path,
                   scan.offset);
@@ -10500,15 +10505,11 @@ static void salvage_append(struct log *copy, const struct record *record) {
 static void salvage_delete_key(struct log *copy, const struct record *lost) {
     struct record tombstone = {
         .kind = RECORD_TOMBSTONE, .version = lost->version, .key = lost->key};
-    struct buf key = {0}, encoded = {0};
 
-    percent_encode(&key, lost->key);
-    printf("%03u.log: dropped a corrupt value of the key /%.*s\n",
-           copy->partition_id, (int)key.len, (const char *)key.data);
-    record_encode(&encoded, &tombstone);
+    printf("%03u.log: dropped a corrupt value of the key /%s\n",
+           copy->partition_id, key_to_text(lost->key));
+    record_encode(&node->write_buffer, &tombstone);
     salvage_append(copy, &tombstone);
-    buf_free(&key);
-    buf_free(&encoded);
 }
 
 static void salvage_report_gap(const struct log *log, uint64_t start,
@@ -10564,38 +10565,16 @@ static void salvage_copy_prefix(const struct log *log, struct log *copy) {
     salvage_report_gap(log, copy->size, log->size);
 }
 
-/* Make the copy durable and put it in the log's place. */
-static void salvage_install(const struct log *log, struct log *copy) {
-
-    copy->synced_version = copy->last_version;
-    int error = log_write_header(copy);
-    if (error != 0 || fsync(copy->fd) != 0)
-        exit_cannot_write(copy->name, error != 0 ? error : errno);
-
-    if (!log_keep_as_bad(log))
-        exit_with(EXIT_FAILURE,
-                  "cannot keep the original as %s/%03u.bad: %s; move any "
-                  "earlier file of that name away",
-                  node->flags.data_path, log->partition_id, strerror(errno));
-    if (rename(copy->name, log->name) != 0)
-        exit_cannot_write(log->name, errno);
-    printf("%s: rewritten; the original is now %03u.bad\n", log->name,
-           log->partition_id);
-}
-
 /* Replace an open log with a copy of what can be used. A replicated log is
- * unusable without its header, because we would not know its horizon. */
+ * unusable without its header, because we would not know the log's horizon. */
 static void salvage_rewrite(const struct log *log, bool has_header) {
     struct log copy;
 
     log_init(&copy, log->partition_id, "new");
-    copy.compaction_horizon = log->compaction_horizon;
     if (node->identity != IDENTITY_JOINED)
         salvage_copy_readable(log, &copy);
     else if (has_header)
         salvage_copy_prefix(log, &copy);
-    else
-        salvage_report_gap(log, 0, log->size);
     if (!has_header)
         printf("%s: the header was corrupt, so records may be missing\n",
                log->name);
@@ -10604,7 +10583,24 @@ static void salvage_rewrite(const struct log *log, bool has_header) {
                ", but " VERSION_FORMAT " had been synced\n",
                log->name, VERSION_ARGS(copy.last_version),
                VERSION_ARGS(log->synced_version));
-    salvage_install(log, &copy);
+
+    copy.compaction_horizon = log->compaction_horizon;
+    copy.synced_version = copy.last_version;
+    int error = log_write_header(&copy);
+    if (error == 0 && fsync(copy.fd) != 0)
+        error = errno;
+    if (error != 0)
+        exit_cannot_write(copy.name, error);
+
+    if (!log_keep_as_bad(log))
+        exit_with(EXIT_FAILURE,
+                  "cannot keep the original as %s/%03u.bad: %s; move any "
+                  "earlier file of that name away",
+                  node->flags.data_path, log->partition_id, strerror(errno));
+    if (rename(copy.name, log->name) != 0)
+        exit_cannot_write(log->name, errno);
+    printf("%s: rewritten; the original is now %03u.bad\n", log->name,
+           log->partition_id);
     close(copy.fd);
     log_forget_records(&copy);
 }
@@ -10642,9 +10638,6 @@ static void directory_salvage(const char *path) {
             repaired_count++;
     logs_create_files(); /* This also syncs the names of the rewritten logs. */
     printf("repaired %u of %u logs\n", repaired_count, node->partition_count);
-    if (repaired_count > 0 && node->identity != IDENTITY_JOINED)
-        puts("a key with a dropped value is now deleted, unless it has a newer "
-             "value");
     if (repaired_count > 0 && node->identity == IDENTITY_JOINED)
         puts("the node will fetch the dropped records from other replicas; if "
              "there are none, they are lost");
