@@ -9964,18 +9964,18 @@ static const struct flag {
     size_t offset;
     uint64_t limit; /* The largest number, or the length of the longest word. */
     const char *default_value;
-    const char *help;
+    const char *help; /* This is also shown after an invalid value. */
 } flag_table[] = {
     {"name", FLAG_WORD, FIELD(name), NODE_NAME_MAX, "node1",
-     "this node's name, unique in the cluster"},
+     "unique node name: up to 64 letters, digits and .:-_"},
     {"host", FLAG_WORD, FIELD(host), HOST_MAX, DEFAULT_HOST,
-     "address at which clients and nodes reach this node"},
+     "IP address or hostname where others reach this node"},
     {"listen", FLAG_TEXT, FIELD(listen), 0, NULL,
-     "address to bind (default: -host)"},
+     "address to bind; default: -host"},
     {"port", FLAG_PORT, FIELD(port), PORT_MAX, "8000",
-     "port for clients; 0 picks a free one"},
+     "port for clients, up to 65535; 0 picks a free one"},
     {"peerPort", FLAG_PORT, FIELD(peer_port), PORT_MAX, "9000",
-     "port for other nodes; 0 picks a free one"},
+     "port for other nodes, up to 65535; 0 picks a free one"},
     {"dataPath", FLAG_TEXT, FIELD(data_path), 0, "data", "data directory"},
     {"initialCluster", FLAG_TEXT, FIELD(initial_cluster), 0, NULL,
      "NAME=URL,...: the founding nodes and their etcd peer URLs"},
@@ -9986,15 +9986,16 @@ static const struct flag {
     {"etcd", FLAG_TEXT, FIELD(etcd), 0, NULL,
      "URL,...: use this external etcd instead of a sidecar"},
     {"replicas", FLAG_NUMBER, FIELD(replicas), RING_REPLICAS_MAX, NULL,
-     "copies of each key in a new cluster (default: 3)"},
+     "copies of each key in a new cluster, 1 to 7; default: 3"},
     {"partitions", FLAG_POWER_OF_TWO, FIELD(partitions), RING_PARTITIONS_MAX,
-     NULL, "number of partitions in a new cluster (default: 256)"},
+     NULL,
+     "partitions in a new cluster, a power of two up to 4096; default: 256"},
     {"zone", FLAG_WORD, FIELD(zone), HOST_MAX, NULL,
-     "failure domain, to spread replicas (default: -host)"},
+     "failure domain, in letters, digits and .:-_; default: -host"},
     {"sync", FLAG_TEXT, FIELD(sync), 0, "second",
      "when to sync writes to disk: always, or every second"},
     {"maxValue", FLAG_NUMBER, FIELD(max_value), VALUE_MAX, "8G",
-     "largest value in bytes; K, M or G may follow"},
+     "largest value, from 1 byte to 8G; K, M or G may follow"},
     {"secretFile", FLAG_TEXT, FIELD(secret_file), 0, NULL,
      "file with the secret for peers and for administration"},
     {"allowOrigin", FLAG_TEXT, FIELD(allow_origin), 0, NULL,
@@ -10079,34 +10080,14 @@ static bool flag_set(struct flags *flags, const struct flag *flag,
 /* Return the flag that an argument such as -name or --name=value refers to.
  * Exit if there is none. */
 static const struct flag *flag_find(const char *argument) {
-    size_t dashes = strspn(argument, "-");
-    struct slice name = slice_of(argument + dashes);
+    char name[32] = "";
 
-    name.len = strcspn(argument + dashes, "=");
+    if (sscanf(argument, "--%31[^=]", name) != 1)
+        sscanf(argument, "-%31[^=]", name);
     for (size_t i = 0; i < ARRAY_LENGTH(flag_table); i++)
-        if ((dashes == 1 || dashes == 2) &&
-            slice_equals(name, flag_table[i].name))
+        if (strcmp(name, flag_table[i].name) == 0)
             return &flag_table[i];
     exit_with(EXIT_NO_RESTART, "unknown option %s (see -help)", argument);
-}
-
-/* `value` is NULL if it is missing. */
-static void NORETURN exit_bad_flag_value(const struct flag *flag,
-                                         const char *value) {
-    static const char *const formats[] = {
-        [FLAG_TEXT] = "text that is not empty",
-        [FLAG_WORD] = "up to %" PRIu64 " letters, digits and .:-_",
-        [FLAG_PORT] = "a port from 0 to %" PRIu64,
-        [FLAG_NUMBER] = "a number from 1 to %" PRIu64,
-        [FLAG_POWER_OF_TWO] = "a power of two up to %" PRIu64,
-        [FLAG_SWITCH] = "true or false"};
-    char expected[64];
-
-    if (value == NULL)
-        exit_with(EXIT_NO_RESTART, "-%s needs a value (see -help)", flag->name);
-    snprintf(expected, sizeof expected, formats[flag->kind], flag->limit);
-    exit_with(EXIT_NO_RESTART, "invalid value \"%s\" for -%s; expected %s",
-              value, flag->name, expected);
 }
 
 /* Parse a NULL-terminated list of arguments. Exit if it is invalid. */
@@ -10128,8 +10109,12 @@ static void flags_parse(struct flags *flags, char **arguments) {
             value = "true";
         else
             value = *arguments++;
-        if (value == NULL || !flag_set(flags, flag, value))
-            exit_bad_flag_value(flag, value);
+        if (value == NULL)
+            exit_with(EXIT_NO_RESTART, "-%s needs a value (see -help)",
+                      flag->name);
+        if (!flag_set(flags, flag, value))
+            exit_with(EXIT_NO_RESTART, "invalid value \"%s\" for -%s (%s)",
+                      value, flag->name, flag->help);
     }
 }
 
