@@ -1060,25 +1060,20 @@ static void *xcalloc(size_t count, size_t size) {
  * doubles whenever the count is a power of two, so it needs no capacity
  * field. */
 static void *array_grow(void *array, size_t count, size_t size) {
-    if (count == 0)
-        return xrealloc(array, 1, size);
-    if (is_power_of_two(count))
-        return xrealloc(array, 2 * count, size);
+    if (count == 0 || is_power_of_two(count))
+        return xrealloc(array, 2 * count + 1, size);
     return array;
 }
 
 /* Read the seed for random_id(). We do this once at startup, because there may
  * be no file descriptor to spare later. */
 static void random_seed(void) {
-    for (size_t i = 0; i < ARRAY_LENGTH(node->random_key); i++) {
-        int fd = open("/dev/urandom", O_RDONLY | O_CLOEXEC);
+    int fd = open("/dev/urandom", O_RDONLY | O_CLOEXEC);
 
-        if (fd < 0 || read(fd, &node->random_key[i], sizeof(uint64_t)) !=
-                          sizeof(uint64_t))
-            exit_with(EXIT_FAILURE, "cannot read /dev/urandom: %s",
-                      strerror(errno));
-        close(fd);
-    }
+    if (read(fd, node->random_key, sizeof node->random_key) !=
+        sizeof node->random_key)
+        exit_with(EXIT_FAILURE, "cannot read /dev/urandom");
+    close(fd);
 }
 
 /* Return an unpredictable number, by hashing a counter with a secret key.
@@ -1274,9 +1269,8 @@ static inline void buf_add_number(struct buf *buf, uint64_t value,
     char digits[20];
     size_t start = sizeof digits;
 
-    for (; value > 0 || width > 0; value /= base, width--) {
+    for (; value > 0 || width > 0; value /= base, width--)
         digits[--start] = hex_digits[value % base];
-    }
     buf_add(buf, digits + start, sizeof digits - start);
 }
 
@@ -1642,41 +1636,37 @@ static void disk_check_space(void) {
 
 enum durability { UNSYNCED, SYNCED };
 
-/* Fill a new file and rename it. Return 0 or an errno. */
-static int file_install(int fd, const char *temporary_name, const char *name,
-                        struct slice contents, enum durability durability) {
+/* Write the file "tmp", and rename that file. Return 0 or an errno. */
+static int file_try_replace(const char *name, struct slice contents,
+                            enum durability durability) {
+    int fd = open("tmp", O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0600);
+
+    if (fd < 0)
+        return errno;
     int error = contents.len > 0
                     ? file_write_at(fd, contents.data, contents.len, 0)
                     : 0;
-
+    if (error == 0 && durability == SYNCED && fsync(fd) != 0)
+        error = errno;
+    close(fd);
     if (error != 0)
         return error;
-    if (durability == SYNCED && fsync(fd) != 0)
-        return errno;
-    if (rename(temporary_name, name) != 0)
+    if (rename("tmp", name) != 0)
         return errno;
     if (durability == SYNCED && fsync(node->disk.directory_fd) != 0)
         return errno;
     return 0;
 }
 
-/* Atomically replace a file with a small one. Return 0 or an errno. */
+/* Atomically replace a file with a small one, using the reserve if space runs
+ * out. Return 0 or an errno. */
 static int file_replace(const char *name, struct slice contents,
                         enum durability durability) {
-    char temporary_name[32];
     int error;
 
-    snprintf(temporary_name, sizeof temporary_name, "%s.tmp", name);
-    do {
-        int fd = open(temporary_name, O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC,
-                      0600);
-
-        error = fd < 0 ? errno
-                       : file_install(fd, temporary_name, name, contents,
-                                      durability);
-        if (fd >= 0)
-            close(fd);
-    } while (is_out_of_space(error) && disk_release_reserve(0));
+    do
+        error = file_try_replace(name, contents, durability);
+    while (is_out_of_space(error) && disk_release_reserve(0));
     return error;
 }
 
@@ -1931,7 +1921,8 @@ static struct index_entry *index_find(const struct index *index,
     return entry;
 }
 
-/* Move all entries to a new table with `home_count` home positions. */
+/* Move all entries to a new table with `home_count` home positions. The last
+ * position of the new table stays free. */
 static void index_resize(struct index *index, uint32_t home_count) {
     struct index old = *index;
     uint32_t position = 0;
@@ -1944,7 +1935,7 @@ static void index_resize(struct index *index, uint32_t home_count) {
             continue;
         position =
             (uint32_t)max(position, index_home(index, old.entries[i].hash));
-        if (position == index->capacity)
+        if (position == index->capacity - 1)
             panic("index overflow");
         index->entries[position++] = old.entries[i];
     }
@@ -1961,20 +1952,19 @@ static void index_insert(struct index *index, struct hash hash,
     if (is_crowded || index_is_occupied(index, index->capacity - 1))
         index_resize(index, index->home_count + index->home_count / 8 + 8);
 
-    uint32_t position = index_seek(index, hash);
-    uint32_t gap = position;
-    while (index_is_occupied(index, gap))
-        gap++;
-    if (gap == index->capacity)
-        panic("index overflow");
+    struct index_entry entry = {.hash = hash.primary,
+                                .hash_extra = (uint32_t)hash.extra,
+                                .offset = offset,
+                                .size = record->encoded.len & ENTRY_SIZE_MASK,
+                                .kind = record->kind & ENTRY_KIND_MASK};
 
-    struct index_entry *entry = &index->entries[position];
-    memmove(entry + 1, entry, (gap - position) * sizeof *entry);
-    *entry = (struct index_entry){.hash = hash.primary,
-                                  .hash_extra = (uint32_t)hash.extra,
-                                  .offset = offset,
-                                  .size = record->encoded.len & ENTRY_SIZE_MASK,
-                                  .kind = record->kind & ENTRY_KIND_MASK};
+    /* Each entry displaces the next one, until an entry lands in a gap. */
+    for (uint32_t i = index_seek(index, hash); entry.size != 0; i++) {
+        struct index_entry displaced = index->entries[i];
+
+        index->entries[i] = entry;
+        entry = displaced;
+    }
     index->count++;
     if (record->kind == RECORD_CHUNK)
         index->chunk_count++;
@@ -2091,29 +2081,14 @@ static int log_start_file(struct log *log) {
         return error;
 
     /* Recovery would take a partly written header for corruption. */
-    if (ftruncate(log->fd, (off_t)empty_log_contents().len) != 0)
+    size_t empty_len = empty_log_contents().len;
+    if (file_length(log->fd) > empty_len &&
+        ftruncate(log->fd, (off_t)empty_len) != 0)
         server_log("warning", "cannot truncate %s: %s", log->name,
                    strerror(errno));
     close(log->fd);
     log->fd = -1;
     return error;
-}
-
-static struct log_position log_end(const struct log *log) {
-    return (struct log_position){log->last_version, log->size};
-}
-
-/* Record the current end of the log in the sparse index, if it is far enough
- * from the previous entry. */
-static void log_extend_sparse_index(struct log *log) {
-    size_t count = log->sparse_count;
-
-    if (count > 0 &&
-        log->size - log->sparse_index[count - 1].offset < SPARSE_INDEX_INTERVAL)
-        return;
-    log->sparse_index =
-        array_grow(log->sparse_index, count, sizeof *log->sparse_index);
-    log->sparse_index[log->sparse_count++] = log_end(log);
 }
 
 /* Update the in-memory state for the record that is stored at log->size. */
@@ -2122,7 +2097,13 @@ static void log_index_record(struct log *log, const struct record *record) {
     struct index_entry *entry = index_find(&log->index, hash);
     struct index_entry previous = {0};
 
-    log_extend_sparse_index(log);
+    /* The sparse index has one entry for each SPARSE_INDEX_INTERVAL bytes. */
+    if (log->size >= log->sparse_count * SPARSE_INDEX_INTERVAL) {
+        log->sparse_index = array_grow(log->sparse_index, log->sparse_count,
+                                       sizeof *log->sparse_index);
+        log->sparse_index[log->sparse_count++] =
+            (struct log_position){log->last_version, log->size};
+    }
     if (entry != NULL) {
         previous = *entry;
         index_remove(&log->index, entry);
@@ -2221,7 +2202,7 @@ static uint64_t log_read_version(struct log *log,
 static bool log_seek(struct log *log, uint64_t version,
                      struct log_position *position) {
     if (version >= log->last_version) {
-        *position = log_end(log);
+        *position = (struct log_position){log->last_version, log->size};
         return true;
     }
     size_t i = log->sparse_count - 1;
@@ -5682,16 +5663,6 @@ static bool partition_needs_compaction(const struct partition *partition) {
     return garbage_bytes >= live_bytes + COMPACT_MIN_BYTES;
 }
 
-static void compaction_start(struct compaction *compaction,
-                             struct partition *partition) {
-    compaction->partition = partition;
-    compaction->offset = LOG_HEADER_SIZE;
-    compaction->has_reached_end = false;
-    compaction->appended_bytes = 0;
-    log_init(&compaction->copy, partition->id, "new");
-    index_resize(&compaction->copy.index, partition->log.index.home_count);
-}
-
 /* Step 1. Start a compaction if none is running and some log needs one. The
  * search is round-robin, so a log that keeps failing cannot starve the
  * others. */
@@ -5709,7 +5680,11 @@ static void compaction_start_next(struct compaction *compaction) {
             continue; /* The copy would not fit. */
         if (partition_needs_compaction(partition) &&
             partition_can_compact(partition)) {
-            compaction_start(compaction, partition);
+            *compaction = (struct compaction){.partition = partition,
+                                              .offset = LOG_HEADER_SIZE,
+                                              .next_candidate = id + 1};
+            log_init(&compaction->copy, id, "new");
+            index_resize(&compaction->copy.index, log->index.home_count);
             return;
         }
     }
@@ -5816,8 +5791,15 @@ static void leader_move_streams(struct partition *partition,
     }
 }
 
-/* Step 4. Replace the log with the copy. If the rename fails, nothing
- * changes. */
+/* End the compaction, and delete the copy. */
+static void compaction_abort(struct compaction *compaction) {
+    unlink(compaction->copy.name);
+    log_close(&compaction->copy);
+    compaction->partition = NULL;
+}
+
+/* Step 4. Replace the log with the copy, which ends the compaction. If the
+ * rename fails, the log stays as it is. */
 static void compaction_install(struct compaction *compaction) {
     struct partition *partition = compaction->partition;
     struct log *log = &partition->log;
@@ -5827,8 +5809,10 @@ static void compaction_install(struct compaction *compaction) {
     assert(copy->compaction_horizon <= log->commit_version);
     assert(copy->last_version == log->last_version);
 
-    if (rename(copy->name, log->name) != 0)
+    if (rename(copy->name, log->name) != 0) {
+        compaction_abort(compaction);
         return;
+    }
     node->disk.free_bytes += log->size - copy->size;
     memcpy(copy->name, log->name, sizeof copy->name);
     copy->commit_version = log->commit_version;
@@ -5845,18 +5829,8 @@ static void compaction_install(struct compaction *compaction) {
     leader_move_streams(partition, copy->size);
     log_close(log);
     *log = *copy;
-    *copy = (struct log){.fd = -1};
-    partition_schedule(partition);
-}
-
-/* End the compaction, and delete the copy unless it has been installed. */
-static void compaction_end(struct compaction *compaction) {
-    bool was_installed = compaction->copy.name[0] == '\0';
-
-    if (!was_installed)
-        unlink(compaction->copy.name);
-    log_close(&compaction->copy);
     compaction->partition = NULL;
+    partition_schedule(partition);
 }
 
 static bool compaction_must_abort(const struct compaction *compaction) {
@@ -5880,7 +5854,7 @@ static void compaction_step(struct compaction *compaction, int max_records) {
 
     if (compaction_must_abort(compaction) ||
         !compaction_copy_batch(compaction, max_records)) {
-        compaction_end(compaction);
+        compaction_abort(compaction);
         return;
     }
     if (compaction->offset < log->size) {
@@ -5900,7 +5874,6 @@ static void compaction_step(struct compaction *compaction, int max_records) {
         return;
     }
     compaction_install(compaction);
-    compaction_end(compaction);
     compaction_start_next(compaction);
 }
 
@@ -10290,6 +10263,7 @@ static void flags_apply(struct flags *flags) {
  *   node       this node's identity
  *   view       the latest view, and view.synced; see "Saved state"
  *   reserve.N  disk space that is set aside for deletes
+ *   tmp        a small file that is about to replace another file
  *   lock       locked while a process uses the directory
  *   etcd-G/    the data of our etcd member in generation G; it logs to etcd.log
  */
@@ -10623,9 +10597,12 @@ static void directory_salvage(const char *path) {
             repaired_count++;
     logs_create_files(); /* This also syncs the names of the rewritten logs. */
     printf("repaired %u of %u logs\n", repaired_count, node->partition_count);
-    if (repaired_count > 0 && node->identity == IDENTITY_JOINED)
-        puts("the node will fetch the dropped records from other replicas; if "
-             "there are none, they are lost");
+    if (repaired_count > 0)
+        puts(node->identity == IDENTITY_JOINED
+                 ? "the node will fetch the dropped records from other "
+                   "replicas; if there are none, they are lost"
+                 : "a key with a dropped value is now deleted, unless it has a "
+                   "newer value");
 }
 
 /* -------------------------------------------------------------------- Startup

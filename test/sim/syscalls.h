@@ -323,16 +323,16 @@ static struct inode *inode_from_fd(int fd) {
 /* The path is ".", "/dev/urandom" or a name in the data directory. */
 static int sys_open(const char *path, int flags, ...) {
     struct sim_disk *disk = &current_host->disk;
-    uint64_t random_bytes = random_between(1, UINT64_MAX - 1);
 
     interruption_point();
     if (path[0] == '.')
         return inode_open(NULL);
     if (path[0] == '/') {
+        uint64_t seed[2] = {random_between(1, UINT64_MAX - 1)};
         int fds[2];
 
         sys_pipe(fds);
-        sys_send(fds[1], &random_bytes, sizeof random_bytes);
+        sys_send(fds[1], seed, sizeof seed);
         return fds[0];
     }
 
