@@ -2312,19 +2312,12 @@ static void worker_step(void) {
     if (len != sizeof job)
         return;
 
-    switch (job->kind) {
-    case JOB_SYNC:
-    case JOB_TRUNCATE:
+    if (job->kind == JOB_SYNC || job->kind == JOB_TRUNCATE)
         job->error = worker_sync_file(job);
-        close(job->fd);
-        break;
-    case JOB_CLOSE:
-        close(job->fd);
-        break;
-    case JOB_RESOLVE:
+    if (job->kind == JOB_RESOLVE)
         endpoint_resolve(&job->endpoint, 0);
-        break;
-    }
+    else
+        close(job->fd);
     if (write(workers->result_pipe[1], &job, sizeof job) < 0)
         panic("a worker cannot write to the result pipe");
 }
@@ -2363,16 +2356,18 @@ static void log_close(struct log *log) {
     log_forget_records(log);
 }
 
-/* Complete a sync or truncate job and submit it. Return false if we are out of
- * file descriptors or the queue is full. */
-static bool log_submit_job(struct log *log, struct job job) {
-    /* We may close log->fd while the job is running, so it gets a duplicate. */
+/* Complete a sync or truncate job and submit it. log->has_job is false
+ * afterwards if we are out of file descriptors or the queue is full. */
+static void log_submit_job(struct log *log, struct job job) {
+    /* We may close log->fd while the job is running, so the job gets a
+     * duplicate. */
     job.fd = fcntl(log->fd, F_DUPFD_CLOEXEC, 0);
     job.syncs_directory = log->is_name_unsynced;
     job.partition_id = log->partition_id;
+    job.log_generation = log->generation;
     job.last_version = log->last_version;
     log->job_started_runtime = node->runtime;
-    return job.fd >= 0 && job_submit(&job);
+    log->has_job = job.fd >= 0 && job_submit(&job);
 }
 
 /* Start a sync, unless one is running or there is nothing to sync. */
@@ -2381,8 +2376,7 @@ static void log_start_sync(struct log *log) {
         return;
     if (log->synced_version == log->last_version && !log->is_name_unsynced)
         return;
-    log->has_job = log_submit_job(
-        log, (struct job){.kind = JOB_SYNC, .log_generation = log->generation});
+    log_submit_job(log, (struct job){.kind = JOB_SYNC});
 }
 
 /* Start removing all records that are newer than `version`. If that is not
@@ -2401,11 +2395,12 @@ static void log_start_truncate(struct log *log, uint64_t version) {
     if (!is_found || log_write_header(log) != 0)
         return;
 
-    struct job job = {.kind = JOB_TRUNCATE,
-                      .log_generation = node->last_log_generation + 1,
-                      .new_size = end.offset};
-    if (!log_submit_job(log, job))
+    log->generation = ++node->last_log_generation;
+    log_submit_job(log,
+                   (struct job){.kind = JOB_TRUNCATE, .new_size = end.offset});
+    if (!log->has_job)
         return;
+    log->is_indexed = false;
 
     /* After a restart, we do not know what was committed. */
     bool may_be_committed =
@@ -2417,9 +2412,6 @@ static void log_start_truncate(struct log *log, uint64_t version) {
                                 : "uncommitted records",
                log->partition_id, VERSION_ARGS(log->last_version),
                VERSION_ARGS(end.version), log->size - end.offset);
-    log->generation = ++node->last_log_generation;
-    log->has_job = true;
-    log->is_indexed = false;
 }
 
 static bool log_sync_is_overdue(const struct log *log) {
@@ -2465,8 +2457,7 @@ static void log_finish_job(const struct job *job) {
         log->is_indexed = true; /* A failed truncation keeps the old index. */
     } else if (job->kind == JOB_TRUNCATE) {
         log_forget_records(log);
-        if (partition->id < node->recovery.next_partition)
-            node->recovery.next_partition = partition->id;
+        node->recovery.next_partition = 0;
     } else {
         log_finish_sync(log, job);
     }
@@ -2677,23 +2668,22 @@ static void recovery_step(void) {
     struct recovery *recovery = &node->recovery;
     uint64_t deadline = now_ms() + RECOVERY_STEP_MS;
 
-    while (recovery->next_partition < node->partition_count &&
-           now_ms() < deadline) {
+    for (; recovery->next_partition < node->partition_count;
+         recovery->next_partition++) {
         struct log *log = &node->partitions[recovery->next_partition].log;
 
-        if (!log->is_indexed) {
-            if (log->has_job)
-                return; /* A worker is still truncating it. */
-            if (log->fd < 0)
-                recovery_open(log);
-            log->is_indexed = log->fd < 0 || recovery_scan(log, deadline);
-        }
         if (log->is_indexed)
-            recovery->next_partition++;
+            continue;
+        if (log->has_job)
+            return; /* A worker is still truncating the file. */
+        node->loop.has_more_work = true;
+        if (log->fd < 0)
+            recovery_open(log);
+        log->is_indexed = log->fd < 0 || recovery_scan(log, deadline);
+        if (!log->is_indexed || now_ms() >= deadline)
+            return;
     }
-    if (recovery->next_partition == node->partition_count)
-        recovery->is_startup_done = true;
-    node->loop.has_more_work = true;
+    recovery->is_startup_done = true;
 }
 
 /* --------------------------------------------------------------- HTTP parser
