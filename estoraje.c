@@ -873,8 +873,8 @@ struct node {
     char secret[256]; /* The contents of -secretFile. */
     bool sync_always;
     bool is_clustered; /* We were given -initialCluster, -join or -etcd. */
-    uint64_t random_key[2], random_counter;
-    uint64_t now; /* The time at which the current iteration began. */
+    int random_fd; /* /dev/urandom, opened before descriptors can run out. */
+    uint64_t now;  /* The time at which the current iteration began. */
 
     /* A second clock, which nearly stands still while this process is paused or
      * starved of CPU time. Timeouts that judge a peer, a link, etcd or the disk
@@ -1065,27 +1065,14 @@ static void *array_grow(void *array, size_t count, size_t size) {
     return array;
 }
 
-/* Read the seed for random_id(). We do this once at startup, because there may
- * be no file descriptor to spare later. */
-static void random_seed(void) {
-    int fd = open("/dev/urandom", O_RDONLY | O_CLOEXEC);
-
-    if (read(fd, node->random_key, sizeof node->random_key) !=
-        sizeof node->random_key)
-        exit_with(EXIT_FAILURE, "cannot read /dev/urandom");
-    close(fd);
-}
-
-/* Return an unpredictable number, by hashing a counter with a secret key.
- * Callers use 0 to mean "no id", and accept the 1 in 2^64 chance of drawing
- * it. */
+/* Return an unpredictable number. Callers use 0 to mean "no id", and accept the
+ * 1 in 2^64 chance of drawing 0. */
 static uint64_t random_id(void) {
-    uint64_t hash[2];
+    uint64_t id;
 
-    node->random_counter++;
-    ring_hash(&node->random_counter, sizeof node->random_counter,
-              node->random_key, hash);
-    return hash[0];
+    if (read(node->random_fd, &id, sizeof id) != sizeof id)
+        exit_with(EXIT_FAILURE, "cannot read /dev/urandom");
+    return id;
 }
 
 /* ---- Integers on disk and on the wire, which are little-endian. */
@@ -10700,7 +10687,7 @@ static void node_start(char **argv) {
     struct flags *flags = &node->flags;
 
     flags_parse(flags, argv + 1);
-    random_seed();
+    node->random_fd = open("/dev/urandom", O_RDONLY | O_CLOEXEC);
     flags_run_command(flags);
     flags_apply(flags);
     node->my_slot = NO_SLOT;

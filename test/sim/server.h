@@ -44,7 +44,7 @@
 #define pthread_create(...)           sys_ignore(0, __VA_ARGS__)
 #define puts(line)                    sys_printf("%s", line)
 #define pwrite(...)                   sys_pwrite(__VA_ARGS__)
-#define read(...)                     sys_recv(__VA_ARGS__)
+#define read(...)                     sys_read(__VA_ARGS__)
 #define realloc(...)                  sys_realloc(__VA_ARGS__)
 #define recv(fd, buffer, size, flags) sys_recv(fd, buffer, size)
 #define rename(...)                   sys_rename(__VA_ARGS__)

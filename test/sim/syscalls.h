@@ -269,6 +269,17 @@ static int sys_pipe(int fds[2]) {
     return 0;
 }
 
+/* The server reads only from pipes and from /dev/urandom. */
+static ssize_t sys_read(int fd, void *buffer, size_t size) {
+    if (handle_from_fd(fd)->kind != HANDLE_FILE)
+        return sys_recv(fd, buffer, size);
+
+    uint64_t number = random_between(1, UINT64_MAX - 1);
+    sim_require(size == sizeof number, "unexpected read from /dev/urandom");
+    memcpy(buffer, &number, size);
+    return (ssize_t)size;
+}
+
 /* The server writes only to pipes and, one line at a time, to stderr. */
 static ssize_t sys_write(int fd, const void *bytes, size_t size) {
     struct host *host = current_host;
@@ -325,16 +336,8 @@ static int sys_open(const char *path, int flags, ...) {
     struct sim_disk *disk = &current_host->disk;
 
     interruption_point();
-    if (path[0] == '.')
+    if (path[0] == '.' || path[0] == '/')
         return inode_open(NULL);
-    if (path[0] == '/') {
-        uint64_t seed[2] = {random_between(1, UINT64_MAX - 1)};
-        int fds[2];
-
-        sys_pipe(fds);
-        sys_send(fds[1], seed, sizeof seed);
-        return fds[0];
-    }
 
     int *entry = sim_disk_entry(disk, path);
     if (*entry == NO_INODE && !(flags & O_CREAT))
