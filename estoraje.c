@@ -195,6 +195,7 @@ struct buf {
 
 /* ---- Logs. */
 
+/* The order is part of the disk format. */
 enum record_kind {
     RECORD_VALUE,
     RECORD_TOMBSTONE,
@@ -1512,9 +1513,11 @@ static bool is_out_of_files(int error) {
     return error == EMFILE || error == ENFILE;
 }
 
-static void NORETURN exit_cannot_write(const char *name, int error) {
-    exit_with(EXIT_FAILURE, "cannot write %s/%s: %s", node->flags.data_path,
-              name, strerror(error));
+/* Exit unless `error`, the result of writing a file, is 0. */
+static void exit_if_write_failed(const char *name, int error) {
+    if (error != 0)
+        exit_with(EXIT_FAILURE, "cannot write %s/%s: %s", node->flags.data_path,
+                  name, strerror(error));
 }
 
 static uint64_t file_length(int fd) {
@@ -1878,34 +1881,30 @@ static bool index_is_occupied(const struct index *index, uint32_t position) {
     return position < index->capacity && index->entries[position].size != 0;
 }
 
-/* Return the position where a hash is, or where it would be inserted. */
-static uint32_t index_seek(const struct index *index, struct hash hash) {
-    uint32_t position = index_home(index, hash.primary);
+/* Return the position of the first entry that has this hash, or else the
+ * position where such an entry would be inserted. */
+static uint32_t index_seek(const struct index *index, uint64_t hash) {
+    uint32_t position = index_home(index, hash);
 
-    for (; index_is_occupied(index, position); position++) {
-        const struct index_entry *entry = &index->entries[position];
-
-        if (entry->hash > hash.primary)
-            break;
-        if (entry->hash == hash.primary &&
-            entry->hash_extra >= (uint32_t)hash.extra)
-            break;
-    }
+    while (index_is_occupied(index, position) &&
+           index->entries[position].hash < hash)
+        position++;
     return position;
 }
 
 /* Return the entry for a hash, or NULL if there is none. */
 static struct index_entry *index_find(const struct index *index,
                                       struct hash hash) {
-    uint32_t position = index_seek(index, hash);
+    for (uint32_t i = index_seek(index, hash.primary);
+         index_is_occupied(index, i); i++) {
+        struct index_entry *entry = &index->entries[i];
 
-    if (!index_is_occupied(index, position))
-        return NULL;
-    struct index_entry *entry = &index->entries[position];
-    if (entry->hash != hash.primary ||
-        entry->hash_extra != (uint32_t)hash.extra)
-        return NULL;
-    return entry;
+        if (entry->hash != hash.primary)
+            break;
+        if (entry->hash_extra == (uint32_t)hash.extra)
+            return entry;
+    }
+    return NULL;
 }
 
 /* Move all entries to a new table with `home_count` home positions. The last
@@ -1946,7 +1945,7 @@ static void index_insert(struct index *index, struct hash hash,
                                 .kind = record->kind & ENTRY_KIND_MASK};
 
     /* Each entry displaces the next one, until an entry lands in a gap. */
-    for (uint32_t i = index_seek(index, hash); entry.size != 0; i++) {
+    for (uint32_t i = index_seek(index, hash.primary); entry.size != 0; i++) {
         struct index_entry displaced = index->entries[i];
 
         index->entries[i] = entry;
@@ -2596,9 +2595,8 @@ static void recovery_open(struct log *log) {
                    "discarding a log without a header, probably a torn write: "
                    "file=%s kept_as_bad=%s",
                    log->name, is_kept ? "yes" : "no");
-        int error = file_replace(log->name, empty_log_contents(), SYNCED);
-        if (error != 0)
-            exit_cannot_write(log->name, error);
+        exit_if_write_failed(
+            log->name, file_replace(log->name, empty_log_contents(), SYNCED));
     }
     close(log->fd);
     log->fd = -1;
@@ -3868,8 +3866,8 @@ static void view_write_file(const char *name, enum durability durability) {
     if (is_out_of_space(error) || is_out_of_files(error))
         server_log("warning", "cannot write %s/%s: %s", node->flags.data_path,
                    name, strerror(error));
-    else if (error != 0)
-        exit_cannot_write(name, error);
+    else
+        exit_if_write_failed(name, error);
 }
 
 /* Return the view in a file, or NULL if the file is missing or corrupt. */
@@ -3919,23 +3917,23 @@ static void identity_save(enum identity_state state) {
                identity_words[state]);
     int error = state_file_write("node", &text, SYNCED);
     buf_free(&text);
-    if (error != 0)
-        exit_cannot_write("node", error);
+    exit_if_write_failed("node", error);
     node->identity = state;
 }
 
 /* Create the file of an empty log, unless the file exists and has contents. */
 static void log_create_file(const char *name) {
+    struct slice contents = empty_log_contents();
     int fd = open(name, O_WRONLY | O_CREAT | O_CLOEXEC, 0666);
-    int error = fd < 0 ? errno : 0;
 
-    if (error == 0 && file_length(fd) < empty_log_contents().len) {
-        error = file_write_at(fd, LOG_MAGIC, LOG_MAGIC_SIZE, 0);
-        if (error == 0 && fsync(fd) != 0)
-            error = errno;
+    if (fd < 0)
+        exit_if_write_failed(name, errno);
+    if (file_length(fd) < contents.len) {
+        exit_if_write_failed(name,
+                             file_write_at(fd, contents.data, contents.len, 0));
+        if (fsync(fd) != 0)
+            exit_if_write_failed(name, errno);
     }
-    if (error != 0)
-        exit_cannot_write(name, error);
     close(fd);
 }
 
@@ -3945,7 +3943,7 @@ static void logs_create_files(void) {
     for (unsigned i = 0; i < node->partition_count; i++)
         log_create_file(node->partitions[i].log.name);
     if (fsync(node->disk.directory_fd) != 0)
-        exit_cannot_write(".", errno);
+        exit_if_write_failed(".", errno);
 }
 
 /* ----------------------------------------------------- Heartbeats and leases
@@ -7889,8 +7887,7 @@ static void list_execute(struct partition *partition, struct request *request,
     uint64_t cursor = request->target.list.cursor;
     uint64_t lines_wanted = request->target.list.lines;
     uint64_t started_at = now_ms();
-    uint32_t position =
-        index_seek(&log->index, (struct hash){.primary = cursor});
+    uint32_t position = index_seek(&log->index, cursor);
     struct buf lines = {0};
     struct record record;
 
@@ -10378,11 +10375,9 @@ static const char *key_to_text(struct slice key) {
 /* Implement -dump. Print one line per record, with its offset, version, kind,
  * key, content type and the size of its value. */
 static void log_dump(const char *path) {
-    static const char *const kind_names[] = {[RECORD_VALUE] = "PUT",
-                                             [RECORD_TOMBSTONE] = "DELETE",
-                                             [RECORD_MANIFEST] = "MANIFEST",
-                                             [RECORD_CHUNK] = "CHUNK",
-                                             [RECORD_DROP] = "DROP"};
+    /* These are in the order of enum record_kind. */
+    static const char *const kind_names[] = {"PUT", "DELETE", "MANIFEST",
+                                             "CHUNK", "DROP"};
     struct log log = {.fd = open(path, O_RDONLY | O_CLOEXEC)};
     struct log_header header = {0};
     struct record record;
@@ -10430,10 +10425,7 @@ static bool salvage_is_intact(const struct log *log) {
 }
 
 static void salvage_append(struct log *copy, const struct record *record) {
-    int error = log_append(copy, record);
-
-    if (error != 0)
-        exit_cannot_write(copy->name, error);
+    exit_if_write_failed(copy->name, log_append(copy, record));
 }
 
 /* Replace a value that is lost with a tombstone. Leaving the record out would
@@ -10522,11 +10514,9 @@ static void salvage_rewrite(const struct log *log, bool has_header) {
 
     copy.compaction_horizon = log->compaction_horizon;
     copy.synced_version = copy.last_version;
-    int error = log_write_header(&copy);
-    if (error == 0 && fsync(copy.fd) != 0)
-        error = errno;
-    if (error != 0)
-        exit_cannot_write(copy.name, error);
+    exit_if_write_failed(copy.name, log_write_header(&copy));
+    if (fsync(copy.fd) != 0)
+        exit_if_write_failed(copy.name, errno);
 
     if (!log_keep_as_bad(log))
         exit_with(EXIT_FAILURE,
@@ -10534,7 +10524,7 @@ static void salvage_rewrite(const struct log *log, bool has_header) {
                   "earlier file of that name away",
                   node->flags.data_path, log->partition_id, strerror(errno));
     if (rename(copy.name, log->name) != 0)
-        exit_cannot_write(log->name, errno);
+        exit_if_write_failed(log->name, errno);
     printf("%s: rewritten; the original is now %03u.bad\n", log->name,
            log->partition_id);
     close(copy.fd);
