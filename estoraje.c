@@ -751,7 +751,7 @@ struct disk_state {
 };
 
 struct recovery {
-    unsigned next_partition; /* All earlier logs have been indexed. */
+    bool is_needed; /* Some log is waiting to be indexed. */
     bool is_startup_done;
 };
 
@@ -1090,19 +1090,14 @@ static uint64_t get64(const uint8_t *p) {
     return (uint64_t)get32(p) | (uint64_t)get32(p + 4) << 32;
 }
 
-static void put16(uint8_t *p, uint16_t value) {
-    p[0] = (uint8_t)value;
-    p[1] = (uint8_t)(value >> 8);
-}
-
-static void put32(uint8_t *p, uint32_t value) {
-    for (int i = 0; i < 4; i++)
+/* Store the low `size` bytes of a value. */
+static void put_bytes(uint8_t *p, uint64_t value, unsigned size) {
+    for (unsigned i = 0; i < size; i++)
         p[i] = (uint8_t)(value >> 8 * i);
 }
 
 static void put64(uint8_t *p, uint64_t value) {
-    put32(p, (uint32_t)value);
-    put32(p + 4, (uint32_t)(value >> 32));
+    put_bytes(p, value, sizeof value);
 }
 
 static uint64_t checksum(const void *data, size_t len, uint64_t seed) {
@@ -1496,17 +1491,18 @@ static void orphans_apply(struct log *log, const struct record *record,
 
 /* ---- Reading and writing files. */
 
-/* Write `len` bytes at an offset. Return 0, or an errno, in which case some of
- * the bytes may have been written. */
-static int file_write_at(int fd, const void *data, size_t len,
-                         uint64_t offset) {
-    ssize_t written = pwrite(fd, data, len, (off_t)offset);
+/* Write bytes at an offset. Return 0, or an errno, in which case some of the
+ * bytes may have been written. */
+static int file_write_at(int fd, struct slice bytes, uint64_t offset) {
+    if (bytes.len == 0)
+        return 0;
 
+    ssize_t written = pwrite(fd, bytes.data, bytes.len, (off_t)offset);
     if (written < 0)
         return errno;
 
     /* A short write to a regular file means that the disk is full. */
-    return (size_t)written == len ? 0 : ENOSPC;
+    return (size_t)written == bytes.len ? 0 : ENOSPC;
 }
 
 static bool is_out_of_files(int error) {
@@ -1633,9 +1629,7 @@ static int file_try_replace(const char *name, struct slice contents,
 
     if (fd < 0)
         return errno;
-    int error = contents.len > 0
-                    ? file_write_at(fd, contents.data, contents.len, 0)
-                    : 0;
+    int error = file_write_at(fd, contents, 0);
     if (error == 0 && durability == SYNCED && fsync(fd) != 0)
         error = errno;
     close(fd);
@@ -1687,8 +1681,8 @@ static void record_encode(struct buf *out, struct record *record) {
     uint8_t *header = buf_extend(out, RECORD_HEADER_SIZE);
 
     put64(header + 16, checksum(record->value.data, record->value.len, 0));
-    put32(header + 24, (uint32_t)record->value.len);
-    put16(header + 28, (uint16_t)record->key.len);
+    put_bytes(header + 24, record->value.len, 4);
+    put_bytes(header + 28, record->key.len, 2);
     header[30] = (uint8_t)record->content_type.len;
     header[31] = (uint8_t)record->kind;
     buf_add_slice(out, record->key);
@@ -1977,8 +1971,7 @@ static void index_remove(struct index *index, struct index_entry *entry) {
 
 /* Write to a log's file, opening it if necessary and using the reserve if space
  * runs out. Return 0 or an errno. */
-static int log_write_at(struct log *log, const void *data, size_t len,
-                        uint64_t offset) {
+static int log_write_at(struct log *log, struct slice bytes, uint64_t offset) {
     /* Compaction leaves the last reserve file for deletes. */
     unsigned keep_count = log == &node->compaction.copy ? 1 : 0;
     int error;
@@ -1986,7 +1979,7 @@ static int log_write_at(struct log *log, const void *data, size_t len,
     do {
         if (log->fd < 0)
             log->fd = open(log->name, O_RDWR | O_CREAT | O_CLOEXEC, 0666);
-        error = log->fd < 0 ? errno : file_write_at(log->fd, data, len, offset);
+        error = log->fd < 0 ? errno : file_write_at(log->fd, bytes, offset);
     } while (is_out_of_space(error) && disk_release_reserve(keep_count));
     return error;
 }
@@ -2018,7 +2011,8 @@ static int log_write_header(struct log *log) {
     put64(header.compaction_horizon, log->compaction_horizon);
     put64(header.synced_version, log->synced_version);
     put64(header.checksum, log_header_checksum(&header));
-    return log_write_at(log, &header, sizeof header, 0);
+    return log_write_at(log, (struct slice){(uint8_t *)&header, sizeof header},
+                        0);
 }
 
 /* Return what the file of an empty log contains. We check the identity too,
@@ -2054,8 +2048,7 @@ static void log_forget_records(struct log *log) {
     log->index = (struct index){0};
     log->sparse_index = NULL;
     log->sparse_count = 0;
-    log->orphans.items = NULL;
-    log->orphans.count = 0;
+    log->orphans = (struct orphan_list){0};
 }
 
 /* Open the file of an empty log and write its header. Return 0 or an errno. */
@@ -2119,20 +2112,19 @@ static void log_handle_write_error(struct log *log, int error) {
 /* Append a record and index it. Return 0, or an errno, in which case the log's
  * contents are unchanged. The record is not durable until the next sync. */
 static int log_append(struct log *log, const struct record *record) {
-    struct slice bytes = record->encoded;
     int error = log->io_error;
 
     if (error == 0 && log->fd < 0)
         error = log_start_file(log);
     if (error == 0)
-        error = log_write_at(log, bytes.data, bytes.len, log->size);
+        error = log_write_at(log, record->encoded, log->size);
     if (error != 0) {
         log_handle_write_error(log, error);
         return error;
     }
     log_index_record(log, record);
     log->last_append_at = node->now;
-    node->compaction.appended_bytes += bytes.len;
+    node->compaction.appended_bytes += record->encoded.len;
     return 0;
 }
 
@@ -2393,11 +2385,11 @@ static void log_start_truncate(struct log *log, uint64_t version) {
         log->commit_version == 0 || log->commit_version > end.version;
     server_log(may_be_committed ? "warning" : "info",
                "truncating %s that the leader does not have: partition=%u "
-               "from=" VERSION_FORMAT " to=" VERSION_FORMAT " bytes=%" PRIu64,
+               "from=" VERSION_FORMAT " to=" VERSION_FORMAT,
                may_be_committed ? "possibly acknowledged records"
                                 : "uncommitted records",
                log->partition_id, VERSION_ARGS(log->last_version),
-               VERSION_ARGS(end.version), log->size - end.offset);
+               VERSION_ARGS(end.version));
 }
 
 static bool log_sync_is_overdue(const struct log *log) {
@@ -2443,7 +2435,7 @@ static void log_finish_job(const struct job *job) {
         log->is_indexed = true; /* A failed truncation keeps the old index. */
     } else if (job->kind == JOB_TRUNCATE) {
         log_forget_records(log);
-        node->recovery.next_partition = 0;
+        node->recovery.is_needed = true;
     } else {
         log_finish_sync(log, job);
     }
@@ -2650,25 +2642,24 @@ static bool recovery_scan(struct log *log, uint64_t deadline) {
 
 /* Spend a few milliseconds on the logs that are not indexed yet. */
 static void recovery_step(void) {
-    struct recovery *recovery = &node->recovery;
     uint64_t deadline = now_ms() + RECOVERY_STEP_MS;
 
-    for (; recovery->next_partition < node->partition_count;
-         recovery->next_partition++) {
-        struct log *log = &node->partitions[recovery->next_partition].log;
+    node->loop.has_more_work = true;
+    for (unsigned i = 0; i < node->partition_count; i++) {
+        struct log *log = &node->partitions[i].log;
 
-        if (log->is_indexed)
+        /* If a worker is still truncating the file, log_finish_job() will ask
+         * for another step. */
+        if (log->is_indexed || log->has_job)
             continue;
-        if (log->has_job)
-            return; /* A worker is still truncating the file. */
-        node->loop.has_more_work = true;
         if (log->fd < 0)
             recovery_open(log);
         log->is_indexed = log->fd < 0 || recovery_scan(log, deadline);
         if (!log->is_indexed || now_ms() >= deadline)
             return;
     }
-    recovery->is_startup_done = true;
+    node->recovery.is_needed = false;
+    node->recovery.is_startup_done = true;
 }
 
 /* --------------------------------------------------------------- HTTP parser
@@ -3468,10 +3459,10 @@ struct message {
 static void message_send(struct conn *link, const struct message *message) {
     uint8_t *header = buf_extend(&link->out, MESSAGE_HEADER_SIZE);
 
-    put32(header, (uint32_t)message->body.len);
+    put_bytes(header, message->body.len, 4);
     header[4] = (uint8_t)message->type;
     header[5] = PEER_PROTOCOL;
-    put16(header + 6, (uint16_t)message->partition_id);
+    put_bytes(header + 6, message->partition_id, 2);
     put64(header + 8, message->epoch);
     for (int i = 0; i < MESSAGE_ARGS; i++)
         put64(header + 16 + 8 * i, message->args[i]);
@@ -3929,8 +3920,7 @@ static void log_create_file(const char *name) {
     if (fd < 0)
         exit_if_write_failed(name, errno);
     if (file_length(fd) < contents.len) {
-        exit_if_write_failed(name,
-                             file_write_at(fd, contents.data, contents.len, 0));
+        exit_if_write_failed(name, file_write_at(fd, contents, 0));
         if (fsync(fd) != 0)
             exit_if_write_failed(name, errno);
     }
@@ -6407,7 +6397,7 @@ static void partitions_create(unsigned count) {
     free(node->partitions);
     node->partitions = xcalloc(count, sizeof *node->partitions);
     node->partition_count = count;
-    node->recovery.next_partition = 0;
+    node->recovery.is_needed = true;
     for (unsigned i = 0; i < count; i++) {
         struct partition *partition = &node->partitions[i];
         struct log interrupted_compaction;
@@ -8570,7 +8560,7 @@ static struct manifest manifest_decode(const struct record *record) {
 static struct slice chunk_key(uint64_t upload_id, uint64_t number,
                               uint8_t storage[CHUNK_KEY_SIZE]) {
     put64(storage, upload_id);
-    put32(storage + 8, (uint32_t)number);
+    put_bytes(storage + 8, number, 4);
     return (struct slice){storage, CHUNK_KEY_SIZE};
 }
 
@@ -11306,14 +11296,13 @@ static void stats_record_iteration(struct stats *stats, uint64_t duration_ms) {
 }
 
 static void loop_iterate(struct loop *loop) {
-    const struct recovery *recovery = &node->recovery;
     bool is_hurried = loop->wants_fast_tick || node->my_slot == NO_SLOT;
     int tick_ms = is_hurried ? FAST_TICK_MS : TICK_MS;
     int ready_count = loop_poll(loop, loop->has_more_work ? 0 : tick_ms);
     uint64_t elapsed_ms = now_ms() - node->now;
 
     node->now += elapsed_ms;
-    if (recovery->is_startup_done)
+    if (node->recovery.is_startup_done)
         node->runtime += min(elapsed_ms, RUNTIME_STEP_MAX_MS);
     loop->has_more_work = false;
 
@@ -11323,8 +11312,7 @@ static void loop_iterate(struct loop *loop) {
     if (node->now >= loop->last_tick_at + (uint64_t)tick_ms)
         loop_tick(loop);
 
-    if (!recovery->is_startup_done ||
-        recovery->next_partition < node->partition_count)
+    if (node->recovery.is_needed)
         recovery_step();
     if (node->view != NULL)
         partitions_step(loop);

@@ -208,8 +208,9 @@ static void test_salvage_keeps_the_chunks_of_a_revived_value(void **state) {
         (struct record){.kind = RECORD_VALUE, .key = slice_of("key")});
     advance_clock(UPLOAD_GRACE_MS);
     assert_int_equal(the_log->index.chunk_count, 0);
-    assert_int_equal(log_write_at(the_log, zeros, sizeof zeros, lost_offset),
-                     0);
+    assert_int_equal(
+        log_write_at(the_log, (struct slice){zeros, sizeof zeros}, lost_offset),
+        0);
 
     assert_non_null(copy_file);
     log_init(&copy, 0, "new");
