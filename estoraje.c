@@ -262,7 +262,7 @@ struct log {
     char name[16];         /* "017.log", or "017.new" during compaction. */
     int fd;                /* -1 as long as the file has no header. */
     bool is_name_unsynced; /* The directory entry may not be durable yet. */
-    bool is_indexed;       /* Recovery has read the whole file. */
+    bool is_indexed;       /* The index covers the whole file. */
     bool is_corrupt;       /* A record turned out to be unreadable. */
     int io_error;          /* The errno of a failed write or sync, or 0. */
 
@@ -750,9 +750,10 @@ struct disk_state {
     unsigned reserve_count;  /* How many of the reserve files exist. */
 };
 
+/* Reading the logs from disk; see "Background I/O and recovery". */
 struct recovery {
-    bool is_needed; /* Some log is waiting to be indexed. */
-    bool is_startup_done;
+    bool is_needed;       /* Some log is waiting to be indexed. */
+    bool is_startup_done; /* Every log has been indexed once. */
 };
 
 /* A node compacts one log at a time. */
@@ -973,7 +974,11 @@ static bool node_has_logs(void) {
            node->identity == IDENTITY_JOINED;
 }
 
-/* ---- Logging to stderr. */
+/* ---- Messages for the operator.
+ *
+ * The word "log" has two meanings in this program. As a noun, and in names that
+ * begin with log_, it is the file that holds a partition's records. As a verb,
+ * it means printing a line to stderr with server_log(). */
 
 /* Write one line to stderr, with control characters replaced by "?". Drop the
  * line if writing would block, so that a stuck reader cannot stall the node. */
@@ -1536,9 +1541,9 @@ static size_t file_read_at(int fd, void *data, size_t len, uint64_t offset) {
  *
  * A quota can make writes fail although statvfs() reports free space. For that
  * case we keep four reserve files. A write that runs out of space deletes one
- * of them and tries again. (Shrinking a file would not do, because that can
- * itself fail under a quota.) The disk counts as full until all four fit
- * again. */
+ * reserve file and tries again. We delete the file instead of shrinking it,
+ * because ftruncate() can itself fail under a quota. The disk counts as full
+ * until all four files fit again. */
 
 #define DISK_MARGIN_MAX (32 * MIB)
 #define RESERVE_FILES   4
@@ -1560,7 +1565,7 @@ static bool disk_is_full(void) {
 }
 
 /* Free some space by deleting a reserve file. Return false, deleting nothing,
- * if no more than `keep_count` of them are left. */
+ * if at most `keep_count` reserve files are left. */
 static bool disk_release_reserve(unsigned keep_count) {
     struct disk_state *disk = &node->disk;
 
@@ -2096,8 +2101,9 @@ static void log_index_record(struct log *log, const struct record *record) {
 
 /* Decide whether a log can still be written to after a failed append. */
 static void log_handle_write_error(struct log *log, int error) {
-    /* If a partial record stays behind, it is overwritten by the next append,
-     * or else recovery treats it as a torn write. */
+    /* Remove any partial record. If the truncation fails for lack of space, the
+     * next append overwrites the partial record, or recovery treats the record
+     * as a torn write. */
     if (log->fd >= 0 && ftruncate(log->fd, (off_t)log->size) != 0 &&
         !is_out_of_space(errno))
         log->io_error = error;
@@ -2142,9 +2148,9 @@ static bool log_is_broken(const struct log *log) {
     return log->io_error != 0 || log->is_corrupt;
 }
 
-/* Return true if a full resync of this log has not reached the horizon yet. The
- * log is useless until then, because a prefix of a compacted log does not
- * describe the data at any point in time. */
+/* Return true if a full resync of this log has not reached the horizon yet.
+ * Such a log is useless, because a prefix of a compacted log does not describe
+ * the data at any point in time. */
 static bool log_is_partial_copy(const struct log *log) {
     return log->last_version < log->compaction_horizon;
 }
@@ -2229,7 +2235,7 @@ struct job {
     int error; /* The result: 0 or an errno. */
 
     /* For the jobs that operate on a file. */
-    int fd; /* The worker closes it. */
+    int fd; /* The worker closes this file descriptor. */
     bool syncs_directory;
     uint64_t new_size; /* Only for JOB_TRUNCATE. */
     unsigned partition_id;
@@ -2308,10 +2314,10 @@ static void *worker_main(void *unused) {
 
 /* Queue a copy of a job. Return false if the queue is full. Either way, the
  * caller no longer owns the job's file descriptor. */
-static bool job_submit(const struct job *prototype) {
+static bool job_submit(struct job prototype) {
     struct job *job = xrealloc(NULL, 1, sizeof *job);
 
-    *job = *prototype;
+    *job = prototype;
     if (write(node->workers.job_pipe[1], &job, sizeof job) == sizeof job)
         return true;
     if (job->kind != JOB_RESOLVE)
@@ -2330,7 +2336,7 @@ static void partition_schedule(const struct partition *partition) {
 /* Release a log whose file has been deleted or replaced. */
 static void log_close(struct log *log) {
     if (log->fd >= 0)
-        job_submit(&(struct job){.kind = JOB_CLOSE, .fd = log->fd});
+        job_submit((struct job){.kind = JOB_CLOSE, .fd = log->fd});
     log_forget_records(log);
 }
 
@@ -2345,7 +2351,7 @@ static void log_submit_job(struct log *log, struct job job) {
     job.log_generation = log->generation;
     job.last_version = log->last_version;
     log->job_started_runtime = node->runtime;
-    log->has_job = job.fd >= 0 && job_submit(&job);
+    log->has_job = job.fd >= 0 && job_submit(job);
 }
 
 /* Start a sync, unless one is running or there is nothing to sync. */
@@ -2357,8 +2363,8 @@ static void log_start_sync(struct log *log) {
     log_submit_job(log, (struct job){.kind = JOB_SYNC});
 }
 
-/* Start removing all records that are newer than `version`. If that is not
- * possible now, the log keeps them and the caller must try again.
+/* Start removing all records that are newer than `version`. If the job cannot
+ * be started now, the log keeps the records, and the caller must try again.
  *
  * We first lower the synced version in the header. The worker makes that change
  * durable, and only then shortens the file. In the opposite order, a power
@@ -2399,46 +2405,44 @@ static bool log_sync_is_overdue(const struct log *log) {
     return log->has_job && node->runtime > log->job_started_runtime + limit_ms;
 }
 
-/* Record that the records covered by a sync job are durable. */
-static void log_finish_sync(struct log *log, const struct job *job) {
-    if (job->syncs_directory)
-        log->is_name_unsynced = false;
-
-    /* The records count as durable only once the file's name is durable too. */
-    if (!log->is_name_unsynced)
-        log->synced_version = job->last_version;
-
-    /* We assume that a disk writes the header's sector atomically. The new
-     * header reaches the disk with the next sync. It may thus understate what
-     * is durable, but it never overstates it. */
-    log_write_header(log);
-}
-
-/* Apply the result of a sync or truncate job, unless its file has been replaced
- * or truncated since the job was submitted. */
+/* Apply the result of a sync or truncate job, unless the job's file has been
+ * replaced or truncated since the job was submitted. */
 static void log_finish_job(const struct job *job) {
     struct partition *partition = &node->partitions[job->partition_id];
-    struct compaction *compaction = &node->compaction;
-    bool is_for_copy = compaction->partition == partition &&
-                       compaction->copy.generation == job->log_generation;
-    struct log *log = is_for_copy ? &compaction->copy : &partition->log;
+    struct log *log = &partition->log;
 
+    if (node->compaction.partition == partition &&
+        node->compaction.copy.generation == job->log_generation)
+        log = &node->compaction.copy;
     if (log->generation != job->log_generation)
         return;
     partition_schedule(partition);
     log->has_job = false;
+
+    /* After a failed fsync(), the file's contents cannot be trusted. */
     if (job->error != 0) {
-        /* After a failed fsync(), the file's contents can't be trusted. */
         server_log("error", "cannot sync a log: file=%s error=\"%s\"",
                    log->name, strerror(job->error));
         log->io_error = job->error;
         log->is_indexed = true; /* A failed truncation keeps the old index. */
-    } else if (job->kind == JOB_TRUNCATE) {
+        return;
+    }
+    if (job->kind == JOB_TRUNCATE) {
         log_forget_records(log);
         node->recovery.is_needed = true;
-    } else {
-        log_finish_sync(log, job);
+        return;
     }
+
+    /* Records count as durable only once the file's name is durable too. */
+    if (job->syncs_directory)
+        log->is_name_unsynced = false;
+    if (!log->is_name_unsynced)
+        log->synced_version = job->last_version;
+
+    /* The new header reaches the disk with the next sync. The header on disk
+     * may thus understate what is durable, but it never overstates that. We
+     * assume that a disk writes the header's sector atomically. */
+    log_write_header(log);
 }
 
 /* Store a resolved address, unless the endpoint has changed in the meantime. */
@@ -2465,13 +2469,17 @@ static void jobs_collect(void) {
     }
 }
 
-/* ---- Recovery, which builds the index of a log by scanning it.
+/* ---- Recovery, which builds the index of a log by reading the log's file.
  *
- * This happens at startup and after a truncation. The synced version in the
- * header tells us what an unreadable record means. If the record was never
- * synced, it is a torn write from a power failure, and we truncate the log
- * there. Otherwise the disk has lost data, and we do not start. Repairs are
- * left to the operator, who can run -salvage. */
+ * Recovery runs at startup and after a truncation, and involves no other node.
+ * Do not confuse it with the state PARTITION_RECOVERING, in which the replicas
+ * of a partition compare their logs. A log must be indexed before its partition
+ * can enter that state.
+ *
+ * The synced version in the header tells us what an unreadable record means. A
+ * record that was never synced is a torn write from a power failure, and we
+ * truncate the log there. If the record was synced, the disk has lost data, and
+ * the node refuses to start. The operator can then run -salvage. */
 
 #define SALVAGE_ADVICE                                                   \
     "restore the directory from a backup, or run estoraje -dataPath %s " \
@@ -2502,13 +2510,14 @@ static bool log_keep_as_bad(const struct log *log) {
     return link(log->name, name) == 0;
 }
 
-/* Return true if a file that begins with zeros, or is empty, can be treated as
- * a log without records. Otherwise it is corrupt. */
+/* Return true if a file that is empty or begins with zeros can be treated as a
+ * log without records. Return false if such a file is corrupt. */
 static bool log_may_be_blank(const struct log *log) {
     /* Our first start was interrupted, so nothing has been stored yet. */
     if (!node_has_logs())
         return true;
 
+    /* A standalone node's file always begins with the magic bytes. */
     if (empty_log_contents().len > 0)
         return false;
     if (file_length(log->fd) == 0)
@@ -2630,7 +2639,8 @@ static bool recovery_scan(struct log *log, uint64_t deadline) {
 
         if (!scan_next(&scan, is_synced ? PREFIX_ONLY : WHOLE_RECORD,
                        &record)) {
-            /* The file must end here, unless a synced record is still due. */
+            /* The log is intact only if the file ends here and every synced
+             * record has been read. */
             if (scan.offset < scan.end || is_synced)
                 recovery_truncate(log);
             return true;
@@ -3287,9 +3297,8 @@ static void endpoint_start_resolve(struct endpoint *endpoint) {
     endpoint_resolve(endpoint, AI_NUMERICHOST);
     if (endpoint->address_len > 0)
         return;
-    struct job job = {
-        .kind = JOB_RESOLVE, .endpoint = *endpoint, .destination = endpoint};
-    endpoint->is_resolving = job_submit(&job);
+    endpoint->is_resolving = job_submit((struct job){
+        .kind = JOB_RESOLVE, .endpoint = *endpoint, .destination = endpoint});
 }
 
 /* Start connecting to etcd, or to the peer in `slot`. The caller can queue
@@ -8740,11 +8749,10 @@ static void upload_encode_write(struct buf *out, const struct client *client,
     uint8_t key[CHUNK_KEY_SIZE], manifest[MANIFEST_SIZE];
 
     if (client_is_at_chunk(client)) {
-        struct record chunk = {.kind = RECORD_CHUNK,
-                               .key = client_chunk_key(client, key),
-                               .value = payload.record.value};
-
-        payload = (struct write_payload){.record = chunk};
+        payload = (struct write_payload){
+            .record = {.kind = RECORD_CHUNK,
+                       .key = client_chunk_key(client, key),
+                       .value = payload.record.value}};
     } else {
         put64(manifest, client->upload_id);
         put64(manifest + 8, client->value_offset);
@@ -10395,12 +10403,13 @@ static void log_dump(const char *path) {
 
 /* ---- Salvaging a data directory.
  *
- * -salvage verifies every record, including the values that recovery skips. It
- * rewrites each log that is corrupt, and keeps the original as NNN.bad.
+ * -salvage verifies every record, including the values that recovery skips at
+ * startup. It rewrites each log that is corrupt, and keeps the original as
+ * NNN.bad.
  *
- * In a cluster it keeps only the records before the first bad one, because a
- * replicated log must have no gaps. The leader supplies the rest later. On a
- * standalone node it keeps every record that is readable. */
+ * In a cluster, -salvage keeps only the records before the first bad record,
+ * because a replicated log must have no gaps. The leader supplies the remaining
+ * records later. On a standalone node, -salvage keeps every readable record. */
 
 /* Return true if all records up to the synced version are readable. A bad
  * record after the synced version is a torn write, which recovery handles. */
