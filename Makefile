@@ -39,7 +39,7 @@ TEST_PROGRAMS  = $(basename $(notdir $(CMOCKA_SOURCES))) sim sim-asan
 
 # Two programs run at a time. Those that match these patterns start first, so
 # that the run does not end with one slow program and an idle core.
-SLOWEST = failover health sim large% disk_faults corruption membership
+SLOWEST = failover health sim large% sidecars disk_faults corruption membership
 TESTS   = $(foreach slow,$(SLOWEST),$(filter $(slow),$(TEST_PROGRAMS))) \
     $(filter-out $(SLOWEST),$(TEST_PROGRAMS))
 RESULTS = $(TESTS:%=build/test/%.result)
