@@ -8929,13 +8929,13 @@ static void render_member_status(struct buf *out, unsigned slot) {
                "{\"name\":\"%s\",\"host\":\"%s:%u\",\"peer\":\"%s:%u\","
                "\"zone\":\"%s\",\"status\":\"%s\",\"alive\":%s,"
                "\"health\":\"%s\",\"etcd\":%s,\"partitions\":%u,\"leads\":%u,"
-               "\"keys\":%" PRIu64 ",\"bytes\":%" PRIu64 "}",
+               "\"keys\":%" PRIu64 ",\"bytes\":%" PRIu64 ",\"slot\":%u}",
                member->name, member->host, member->port, member->host,
                member->peer_port, member->zone, member_public_status(slot),
                peer_is_unreachable(slot) ? "false" : "true",
                health_names[node_health(slot)],
                member->runs_etcd ? "true" : "false", replica_count,
-               leader_count, report->keys, report->bytes);
+               leader_count, report->keys, report->bytes, slot);
 }
 
 static void render_member_address(struct buf *out, unsigned slot) {
@@ -8976,11 +8976,16 @@ static void render_cluster_status(struct buf *out) {
                node->flags.name, view->number, view->cluster.replication_factor,
                node->partition_count, moving_count);
     render_members(out, render_member_status);
-    buf_add_text(out, "],\"leaders\":[");
-    for (unsigned i = 0; i < node->partition_count; i++)
-        buf_printf(out, "%s\"%s\"", i > 0 ? "," : "",
-                   member_name(view->replica_sets[i].slots[0]));
-    buf_add_text(out, "]}\n");
+
+    /* For each partition, list the slots of its replicas, leader first. */
+    for (unsigned i = 0; i < node->partition_count; i++) {
+        const struct replica_set *set = &view->replica_sets[i];
+
+        buf_add_text(out, i > 0 ? "],[" : "],\"replica_sets\":[[");
+        for (unsigned rank = 0; rank < set->count; rank++)
+            buf_printf(out, rank > 0 ? ",%u" : "%u", set->slots[rank]);
+    }
+    buf_add_text(out, "]]}\n");
 }
 
 static void render_discovery(struct buf *out) {
@@ -8998,10 +9003,9 @@ static void render_discovery_plain(struct buf *out) {
     }
 }
 
-/* Render the addresses of a key's replicas as a JSON array, leader first. */
-static void render_replicas(struct buf *out, struct slice key) {
-    unsigned id = ring_partition(key_hash(key).primary, node->partition_count);
-    const struct replica_set *set = &node->view->replica_sets[id];
+/* Render the addresses of a partition's replicas as JSON, leader first. */
+static void render_replicas(struct buf *out, unsigned partition_id) {
+    const struct replica_set *set = &node->view->replica_sets[partition_id];
 
     buf_add_text(out, "[");
     for (unsigned rank = 0; rank < set->count; rank++) {
@@ -9078,44 +9082,93 @@ static void render_metrics(struct buf *out) {
                 status, stats->responses[status]);
 }
 
-/* A page for browsers, which polls /_cluster_status once a second. It replaces
- * an element only if it has changed, so that screen readers stay quiet. */
+/* A page for browsers, which polls /_cluster_status and draws the partitions as
+ * a ring. The script refers to the page's elements by their ids. */
 static const char ring_html[] =
     "<!DOCTYPE html><html lang=en><title>estoraje</title>\n"
     "<meta name=viewport content='width=device-width'>\n"
-    "<meta name=color-scheme content='light dark'>\n"
-    "<body style='max-width: 30rem; margin: auto; font-family: system-ui'>\n"
-    "<p><label>Find the key <input value=greeting autocapitalize=off></label>\n"
-    "<p><output>Loading...</output>\n"
-    "<p><svg viewBox='-99 -99 198 198' fill=none stroke-width=15></svg>\n"
-    "<p>Each arc is a partition, in the color of the node that leads it.\n"
-    "<table style='width: 100%; text-align: right'></table>\n"
+    "<link rel=icon href='data:,'>\n"
+    "<style>\n"
+    "  :root { color-scheme: light dark; --alarm: light-dark(#c00, #f66) }\n"
+    "  body { max-width: 30rem; margin: auto; padding: 0 1rem }\n"
+    "  body, input { font: 1rem system-ui; overflow-wrap: anywhere }\n"
+    "  table { width: 100%; text-align: right }\n"
+    "  th:first-child { text-align: left }\n"
+    "  .alarm, .Down { color: var(--alarm) }\n"
+    "  .stale svg, .stale table, .stale output { opacity: .3 }\n"
+    "</style>\n\n"
+    "<h1>estoraje</h1>\n"
+    "<p id=summary role=status>Loading...</p>\n"
+    "<table id=table></table>\n"
+    "<svg id=ring viewBox='-100 -100 200 200' fill=none></svg>\n"
+    "<p><label>Find the key <input id=key value=greeting\n"
+    "  autocapitalize=off></label>\n"
+    "<p><output id=found></output>\n"
+    "<p>Each spoke is a partition, with its leader on the outside and\n"
+    "its followers further in. Unreachable replicas are gray. A red rim\n"
+    "means that the partition is under-replicated.\n\n"
     "<script type=module>\n"
-    "const [input, output, ring, table] =\n"
-    "  document.querySelectorAll('input, output, svg, table')\n"
+    "// URLs are relative, because a proxy may add a prefix to our path.\n"
+    "const get = path => fetch(new URL(path, origin + location.pathname),\n"
+    "  {signal: AbortSignal.timeout(3000)})\n\n"
+    "// Change only what differs, so that screen readers stay quiet.\n"
     "function show(element, html) {\n"
     "  if (element.shown != html) element.innerHTML = element.shown = html\n"
-    "}\n"
-    "const get = path => fetch(path, {signal: AbortSignal.timeout(3000)})\n"
-    "  .then(response => response.json())\n"
+    "}\n\n"
+    "function size(bytes, [unit, ...larger] = ['B', 'KB', 'MB', 'GB']) {\n"
+    "  if (bytes >= 1000 && larger.length) return size(bytes / 1000, larger)\n"
+    "  return `${Number(bytes.toFixed(1))} ${unit}`\n"
+    "}\n\n"
+    "// The hues run from 70 to 340 degrees, which leaves red for alarms.\n"
+    "const hue = node => 70 + (180 + 100 * node.slot) % 270\n"
+    "const color = node =>\n"
+    "  node.alive ? `oklch(67% .13 ${hue(node)})` : '#8885'\n"
+    "const row = node => `<tr class=${node.status}>\n"
+    "  <th><span style='color: ${color(node)}'>&#9632;</span> ${node.name}\n"
+    "  <td>${node.status}<td>${node.leads}<td>${node.keys}\n"
+    "  <td>${size(node.bytes)}`\n\n"
+    "function drawRing(sets, isUnderReplicated, marked) {\n"
+    "  const arc = (id, radius, width, stroke) => `<circle r=${radius}\n"
+    "    stroke-width=${width} stroke='${stroke}' pathLength=${sets.length}\n"
+    "    stroke-dasharray='1 9999' stroke-dashoffset=${-id} />`\n"
+    "  const spoke = (set, id) => set.map((node, rank) =>\n"
+    "    arc(id, 78 - 11 * rank, 10, color(node))).join('') +\n"
+    "    (isUnderReplicated(set) ? arc(id, 87, 3, 'var(--alarm)') : '')\n"
+    "  const mark = `<path id=mark d='M40 0H92l6 -3v6l-6 -3'\n"
+    "    transform='rotate(${360 * (Number(marked) + .5) / sets.length})'\n"
+    "    stroke=currentColor fill=currentColor stroke-width=.7 />`\n"
+    "  show(ring, sets.map(spoke).join('') + (marked == null ? '' : mark))\n"
+    "}\n\n"
     "async function refresh() {\n"
-    "  const {nodes, leaders} = await get('/_cluster_status')\n"
-    "  const color = name =>\n"
-    "    `oklch(57% .15 ${137 * nodes.findIndex(n => n.name == name)})`\n"
-    "  show(table, '<tr><th>node<th>state<th>keys<th>bytes<th>leads' +\n"
-    "    nodes.map(({name, status, keys, bytes, leads}) =>\n"
-    "      `<tr><th style='color: ${color(name)}'>${name}\n"
-    "        <td>${status}<td>${keys}<td>${bytes}<td>${leads}`).join(''))\n"
-    "  show(ring, leaders.map((name, i) =>\n"
-    "    `<circle r=90 stroke='${color(name)}' pathLength=${leaders.length}\n"
-    "      stroke-dasharray='.9 9999' stroke-dashoffset=${-i} />`).join(''))\n"
-    "  const key = encodeURIComponent(input.value || 'greeting')\n"
-    "  return `Its replicas, leader first: ${await get('/_nodes/' + key)}`\n"
-    "}\n"
-    "const failure = 'The node is not responding. This page is out of date.'\n"
+    "  const cluster = await (await get('_cluster_status')).json()\n"
+    "  const {nodes} = cluster\n"
+    "  const sets = cluster.replica_sets.map(slots =>\n"
+    "    slots.map(slot => nodes.find(node => node.slot == slot)))\n"
+    "  const wanted = Math.min(cluster.replicas, nodes.length)\n"
+    "  const isUnderReplicated = set =>\n"
+    "    set.filter(node => node.alive).length < wanted\n"
+    "  const count = sets.filter(isUnderReplicated).length\n\n"
+    "  // Keys are hashed with a secret, so we have to ask for the partition.\n"
+    "  const response = await get('_nodes/' + encodeURIComponent(key.value))\n"
+    "  const id = response.headers.get('Estoraje-Partition')\n"
+    "  show(found, id == null ? 'Enter a valid key.' : `Partition ${id} is\n"
+    "    on ${sets[id].map(node => node.name).join(', ')} (leader first).`)\n"
+    "  show(summary, `As seen by ${cluster.name}: ${sets.length} partitions,\n"
+    "    <span class='${count > 0 ? 'alarm' : ''}'>${count}\n"
+    "    under-replicated</span>, ${cluster.moving} moving.`)\n"
+    "  show(table, '<tr><th>Node<th>Status<th>Leads<th>Keys<th>Size' +\n"
+    "    nodes.map(row).join(''))\n"
+    "  drawRing(sets, isUnderReplicated, id)\n"
+    "}\n\n"
     "for (;;) {\n"
-    "  show(output, await refresh().catch(() => failure))\n"
-    "  await new Promise(resolve => setTimeout(resolve, 1000))\n"
+    "  const isCurrent = await refresh().then(() => true, () => false)\n"
+    "  document.body.classList.toggle('stale', !isCurrent)\n"
+    "  if (!isCurrent)\n"
+    "    show(summary, '<b class=alarm>This node is not responding.</b>')\n"
+    "  await new Promise(resolve => {\n"
+    "    key.oninput = resolve\n"
+    "    setTimeout(resolve, 500)\n"
+    "  })\n"
     "}\n"
     "</script>\n";
 
@@ -9644,6 +9697,17 @@ static void client_handle_result(struct conn *conn,
 
 /* ---- Executing an HTTP request. */
 
+/* Respond with the addresses of a key's replicas. A header names the key's
+ * partition, which clients cannot compute. */
+static void respond_replicas(struct conn *conn, struct slice key) {
+    unsigned id = ring_partition(key_hash(key).primary, node->partition_count);
+
+    render_replicas(&conn->client.response_body, id);
+    buf_printf(&conn->client.response_headers, "Estoraje-Partition: %u\r\n",
+               id);
+    respond(conn, 200, "application/json");
+}
+
 /* Respond to an administrative request, which takes effect in the
  * background. */
 static void respond_admin(struct conn *conn, enum error error) {
@@ -9691,9 +9755,7 @@ static void client_execute(struct conn *conn) {
         respond(conn, 200, page->content_type);
         break;
     case ROUTE_REPLICAS:
-        render_replicas(&client->response_body,
-                        slice_skip(key, strlen(REPLICAS_PATH)));
-        respond(conn, 200, "application/json");
+        respond_replicas(conn, slice_skip(key, strlen(REPLICAS_PATH)));
         break;
     case ROUTE_DECOMMISSION:
         respond_admin(conn, admin_decommission(

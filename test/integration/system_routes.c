@@ -73,7 +73,7 @@ static void test_cluster_status_describes_the_node(void **state) {
                             "\"partitions\":16,\"leads\":16,");
     check_body_contains(&c, ",\"keys\":");
     check_body_contains(&c, ",\"bytes\":");
-    check_body_contains(&c, "],\"leaders\":[");
+    check_body_contains(&c, ",\"slot\":0}],\"replica_sets\":[[0],[0],");
     client_free(&c);
 }
 
@@ -82,6 +82,8 @@ static void test_nodes_lists_the_replicas_of_a_key(void **state) {
 
     (void)state;
     check_body_contains(&c, "[\"127.0.0.1:%d\"]", c.port);
+    check(strstr(c.headers, "\r\nEstoraje-Partition: ") != NULL, "got:\n%s",
+          c.headers);
     client_free(&c);
 }
 

@@ -205,12 +205,12 @@ cluster_run() {
 }
 
 # Print /_cluster_status from the first node that responds, with one line per
-# node and without the long list of each partition's leader.
+# node and without the long list of each partition's replicas.
 cluster_status() {
     for node in $NODES; do
         if json=$(curl --fail "$(node_url "$node")/_cluster_status"); then
             printf '%s\n' "$json" | awk '{
-                sub(/,"leaders".*/, "}")
+                sub(/,"replica_sets".*/, "}")
                 gsub(/\{"name":"[^"]*","host"/, "\n  &")
                 print
             }'
