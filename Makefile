@@ -2,6 +2,7 @@
 # `make help` to list the other targets. This file requires GNU make.
 
 CFLAGS ?= -O2 -g
+PREFIX ?= /usr/local
 
 # ALWAYS holds the flags that apply even if the user overrides CFLAGS. Warnings
 # are errors only in `make check`, so that a compiler with new warnings can
@@ -13,6 +14,10 @@ PROGRAM  = estoraje.c ring.c ring.h
 
 estoraje: $(PROGRAM) ## Build ./estoraje (the default target)
 	$(COMPILE) -o $@ estoraje.c ring.c $(LDLIBS)
+
+install: estoraje ## Install it in /usr/local/bin (PREFIX=..., DESTDIR=...)
+	mkdir -p "$(DESTDIR)$(PREFIX)/bin"
+	install -m 755 estoraje "$(DESTDIR)$(PREFIX)/bin/estoraje"
 
 # ---------------------------------------------------------------------------
 # A local cluster of three nodes, which keeps its data and logs in data/
@@ -198,7 +203,7 @@ clean: ## Delete everything that was built
 help: ## Print this list
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1	\2/p' Makefile | expand -t 22
 
-.PHONY: start run restart status stop clear
+.PHONY: install start run restart status stop clear
 .PHONY: test mutants puzzle new hint
 .PHONY: scenarios tour bench check $(CHECKS) check-size clean help
 .PHONY: need-cluster need-test need-scenarios need-bench need-check
