@@ -11,7 +11,7 @@
 #define CLIENT_MAX_DELAY   (60 * MS) /* Between a response and a request. */
 #define SMALL_BODY_SIZE    21
 #define LARGE_BODY_SIZE    4000 /* Several chunks; see server.h. */
-#define ETAG_LENGTH        16
+#define ETAG_DIGIT_COUNT   16
 #define NO_VALUE           UINT64_MAX /* No client ever writes it. */
 #define FINAL_READ_COUNT   (HOST_COUNT * KEY_COUNT)
 
@@ -24,7 +24,7 @@ struct sim_client {
     char response[16384];
 
     /* The latest ETag that the client saw for each key, and its value. */
-    char etags[KEY_COUNT][ETAG_LENGTH + 1];
+    char etags[KEY_COUNT][ETAG_DIGIT_COUNT + 1];
     uint64_t etag_values[KEY_COUNT];
 };
 
@@ -232,7 +232,7 @@ static void sim_client_end(struct sim_client *client) {
     history_end(workload.history, client->op_index, outcome_of_status(status),
                 value, status == 412, workload_time());
     if (op->outcome == HISTORY_OK && etag != NULL) {
-        snprintf(client->etags[op->key], ETAG_LENGTH + 1, "%s", etag);
+        snprintf(client->etags[op->key], ETAG_DIGIT_COUNT + 1, "%s", etag);
         client->etag_values[op->key] = value;
     }
     if (is_tracing && (traced_key == ALL_KEYS || traced_key == op->key))

@@ -10,8 +10,9 @@
 #define ETCD_MAX_REVISIONS 200
 
 static struct {
-    char value[8192];  /* The view in base64. */
-    uint64_t revision; /* The number of times that the value was written. */
+    char value[8192];     /* The view in base64. */
+    uint64_t revision;    /* The number of times that the value was written. */
+    uint64_t view_number; /* The number of the view in `value`. */
     char response[8400];
 } sim_etcd;
 
@@ -20,6 +21,38 @@ static const char *text_after(const char *text, const char *prefix) {
     const char *found = strstr(text, prefix);
 
     return found != NULL ? found + strlen(prefix) : NULL;
+}
+
+/* Decode base64 up to its padding, and append a zero byte. */
+static void sim_etcd_decode(const char *encoded, char *text) {
+    static const char digits[] =
+        "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
+    size_t length = strspn(encoded, digits);
+    unsigned bits = 0, bit_count = 0;
+
+    for (size_t i = 0; i < length; i++) {
+        bits = bits << 6 | (unsigned)(strchr(digits, encoded[i]) - digits);
+        bit_count += 6;
+        if (bit_count >= 8) {
+            bit_count -= 8;
+            *text++ = (char)(bits >> bit_count);
+        }
+    }
+    *text = '\0';
+}
+
+/* This is defined in invariants.h. */
+static uint64_t check_stored_view(const char *text);
+
+/* Store a value, which ends at the next quotation mark. */
+static void sim_etcd_store(const char *value) {
+    char text[sizeof sim_etcd.value];
+
+    snprintf(sim_etcd.value, sizeof sim_etcd.value, "%.*s",
+             (int)strcspn(value, "\""), value);
+    sim_etcd.revision++;
+    sim_etcd_decode(sim_etcd.value, text);
+    sim_etcd.view_number = check_stored_view(text);
 }
 
 /* Execute a transaction and leave the HTTP response in sim_etcd.response.
@@ -35,11 +68,8 @@ static bool sim_etcd_execute(const char *request) {
                                strncmp(expected, sim_etcd.value, len) == 0 &&
                                expected[len] == '"';
 
-    if (is_update) {
-        snprintf(sim_etcd.value, sizeof sim_etcd.value, "%.*s",
-                 (int)strcspn(value, "\""), value);
-        sim_etcd.revision++;
-    }
+    if (is_update)
+        sim_etcd_store(value);
     if (sim_etcd.revision == ETCD_MAX_REVISIONS)
         run_fail("the view has changed %d times", ETCD_MAX_REVISIONS);
 

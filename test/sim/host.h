@@ -34,6 +34,7 @@ struct sim_process {
     uint64_t busy_until;    /* The end of its latest step. */
     uint64_t polling_since; /* 0 unless it is blocked in poll(). */
     uint64_t job_done_at;   /* 0 unless a worker thread is running a job. */
+    bool is_in_worker;      /* The running code belongs to a worker thread. */
     bool is_stopping;       /* It has received SIGTERM. */
     bool has_sync_fault;    /* One of its fsync() calls has failed or will. */
 
@@ -44,6 +45,7 @@ struct sim_process {
     /* If this is set, it replaces the disk's contents when the process ends. */
     const struct sim_disk *replacement_disk;
 
+    uint64_t checked_view_number;              /* See check_adopted_view(). */
     bool was_non_replica[RING_PARTITIONS_MAX]; /* After the previous step. */
 };
 

@@ -33,8 +33,60 @@ struct partition_facts {
 
 static struct partition_facts partition_facts[RING_PARTITIONS_MAX];
 
+/* The views that etcd has stored or that a node has adopted so far. */
+static struct {
+    struct known_view {
+        uint64_t number, text_hash;
+    } views[ETCD_MAX_REVISIONS];
+    unsigned count;
+} view_facts;
+
 static void invariants_init(void) {
     memset(partition_facts, 0, sizeof partition_facts);
+    view_facts.count = 0;
+}
+
+/* A view number has only one text, on every node and in etcd. */
+static void check_view_text(const char *holder, uint64_t number,
+                            struct slice text) {
+    struct known_view view = {number, checksum(text.data, text.len, 0)};
+
+    for (unsigned i = 0; i < view_facts.count; i++) {
+        const struct known_view *known = &view_facts.views[i];
+
+        if (known->number != view.number)
+            continue;
+        if (known->text_hash != view.text_hash)
+            run_fail("invariant violated: %s has a second text for view "
+                     "%" PRIu64,
+                     holder, number);
+        return;
+    }
+    if (view_facts.count < ETCD_MAX_REVISIONS)
+        view_facts.views[view_facts.count++] = view;
+}
+
+/* Check a view that etcd has just stored, and return its number, which is the
+ * last word of its first line. */
+static uint64_t check_stored_view(const char *text) {
+    const char *word = text + strcspn(text, "\n");
+
+    while (word > text && word[-1] != ' ')
+        word--;
+    uint64_t number = strtoull(word, NULL, 10);
+    if (invariants_are_enabled)
+        check_view_text("etcd", number, slice_of(text));
+    return number;
+}
+
+/* Check the view of the running node, if the node has adopted a new one. */
+static void check_adopted_view(struct host *host) {
+    const struct view *view = node->view;
+
+    if (view->number == host->process.checked_view_number)
+        return;
+    host->process.checked_view_number = view->number;
+    check_view_text(host->name, view->number, buf_slice(&view->text));
 }
 
 /* Record the epoch and the commit version of an active partition. */
@@ -198,6 +250,7 @@ static void check_invariants(struct host *host) {
     node = host->process.node;
     if (!invariants_are_enabled || node->view == NULL)
         return;
+    check_adopted_view(host);
     for (unsigned i = 0; i < node->partition_count; i++)
         check_partition(&node->partitions[i]);
 }

@@ -87,7 +87,9 @@ static void server_step(struct host *host) {
     /* There are no worker threads, so their jobs run between iterations. */
     if (process->job_done_at != 0 && process->job_done_at <= sim.now) {
         process->job_done_at = 0;
+        process->is_in_worker = true;
         worker_step();
+        process->is_in_worker = false;
     }
     if (process->is_stopping && shutdown_step(&node->loop))
         shutdown_finish(&node->loop);
@@ -121,17 +123,12 @@ static unsigned server_partition_count(const struct host *host) {
     return host->process.node->partition_count;
 }
 
+/* Return true if the node has the view that etcd holds. Comparing the nodes
+ * with each other would miss a swap whose response was lost. */
 static bool server_has_latest_view(const struct host *host) {
-    const struct node *n = host->process.node;
+    const struct view *view = host->process.node->view;
 
-    for (unsigned i = 0; i < HOST_COUNT; i++) {
-        const struct node *other = hosts[i].process.node;
-
-        if (other != NULL && other->view != NULL &&
-            (n->view == NULL || other->view->number > n->view->number))
-            return false;
-    }
-    return true;
+    return view != NULL && view->number == sim_etcd.view_number;
 }
 
 /* Return true if, in the observer's view, a host is in some replica set. */

@@ -112,8 +112,8 @@ static struct sockaddr_in machine_address(unsigned machine, int port) {
                                 .sin_addr.s_addr = htonl(machine)};
 }
 
-/* Machine n has the hostname "hn". Resolving it sometimes fails, except at
- * startup, when the server passes a port in order to bind to the address. */
+/* Machine n has the hostname "hn". Resolving it sometimes fails, but only in a
+ * worker thread, because the other lookups happen at startup. */
 static int sys_getaddrinfo(const char *name, const char *port,
                            const struct addrinfo *hints,
                            struct addrinfo **result) {
@@ -124,7 +124,7 @@ static int sys_getaddrinfo(const char *name, const char *port,
 
     if (hints->ai_flags & AI_NUMERICHOST)
         return EAI_AGAIN;
-    if (port == NULL && one_in(20))
+    if (current_host->process.is_in_worker && one_in(20))
         return EAI_AGAIN;
     address = machine_address((unsigned)(name[1] - '0'),
                               port != NULL ? atoi(port) : 0);
