@@ -191,7 +191,8 @@ CLUSTER = $(firstword $(CC)):gcc stdio.h:libc6-dev etcd:etcd-server curl:curl
 
 need-cluster: ; @test/tools/need.sh $(CLUSTER)
 need-test: ; @test/tools/need.sh $(CLUSTER) cmocka.h:libcmocka-dev
-need-scenarios: ; @test/tools/need.sh $(CLUSTER) etcdctl:etcd-client
+need-scenarios: ; @test/tools/need.sh $(CLUSTER) etcdctl:etcd-client \
+    ip:iproute2 nft:nftables
 need-bench: ; @test/tools/need.sh $(CLUSTER) wrk:wrk
 need-check: need-test
 	@test/tools/need.sh gcc:gcc clang:clang musl-gcc:musl-tools \

@@ -2,43 +2,19 @@
 # Helpers for the scripts in test/scenarios/, which source this file from the
 # root of the repository. They require Linux.
 #
-# Each node has its own loopback address and uses the default ports, as if it
-# ran on its own machine. Functions refer to a node by its number: node 1 is
-# named n1, keeps its data in $dir/n1 and logs to $dir/n1.log. When the script
-# exits, all of its processes are killed and $dir is deleted.
+# Each node has its own address and uses the default ports, as if it ran on its
+# own machine (see machines.sh). Functions refer to a node by its number: node 1
+# runs on machine 1, is named n1, keeps its data in $dir/n1 and logs to
+# $dir/n1.log. When the script exits, all of its processes are killed. $dir is
+# deleted too, unless KEEP is set.
 set -u
+. test/lib/machines.sh
 
 ESTORAJE=${ESTORAJE:-./estoraje}
 EXIT_SKIPPED=77
 FIXED_KEY_COUNT=500
 
-# The subnet depends on the process ID, so that scripts can run concurrently.
-SUBNET=127.$(($$ % 250 + 1)).0
-
-# The value of -initialCluster for nodes 1, 2 and 3.
-FOUNDERS=n1=http://$SUBNET.1:2380,n2=http://$SUBNET.2:2380
-FOUNDERS=$FOUNDERS,n3=http://$SUBNET.3:2380
-
 scenario=$(basename "$0" .sh)
-dir=$(mktemp -d "${TMPDIR:-/tmp}/estoraje-scenario.XXXXXX") || exit 1
-
-clean_up() {
-    script_status=$?
-    trap '' INT TERM HUP
-    for pid_file in "$dir"/*.pid; do
-        if [ -e "$pid_file" ]; then
-            kill -KILL "$(cat "$pid_file")"
-        fi
-    done
-    wait
-    # An etcd sidecar may write files for a moment after its node has died.
-    until rm -rf "$dir"; do
-        sleep 0.1
-    done
-    exit $script_status
-}
-trap 'clean_up 2>/dev/null' EXIT
-trap 'exit 130' INT TERM HUP
 
 # ---- Results. Each of these functions prints its arguments and exits.
 
@@ -54,9 +30,51 @@ skip() {
 
 fail() {
     echo "FAILED  $scenario: $*"
-    tail -v -n 10 "$dir"/n[0-9].log 2>/dev/null | sed 's/^/        /'
+    {
+        tail -v -n 10 "$dir"/n[0-9].log 2>/dev/null
+        for failed_node in $(running_nodes); do
+            echo "==> /_ready of n$failed_node <=="
+            curl --max-time 1 "$(url "$failed_node")/_ready"
+        done
+    } | sed 's/^/        /'
     exit 1
 }
+
+# ---- Setting up and cleaning up.
+
+set_up_network
+
+# The value of -initialCluster for nodes 1, 2 and 3.
+FOUNDERS=n1=http://$(host 1):2380,n2=http://$(host 2):2380
+FOUNDERS=$FOUNDERS,n3=http://$(host 3):2380
+
+# The machine and the client URL of the etcd that start_etcd starts.
+ETCD_MACHINE=9
+ETCD_URL=http://$(host $ETCD_MACHINE):2379
+
+dir=$(mktemp -d "${TMPDIR:-/tmp}/estoraje-scenario.XXXXXX") || exit 1
+
+clean_up() {
+    script_status=$?
+    trap '' INT TERM HUP
+    for pid_file in "$dir"/*.pid; do
+        if [ -e "$pid_file" ]; then
+            kill -KILL "$(cat "$pid_file")"
+        fi
+    done
+    wait
+    if [ -n "${KEEP-}" ]; then
+        echo "The files are in $dir."
+        exit $script_status
+    fi
+    # An etcd sidecar may write files for a moment after its node has died.
+    until rm -rf "$dir"; do
+        sleep 0.1
+    done
+    exit $script_status
+}
+trap 'clean_up 2>/dev/null' EXIT
+trap 'exit 130' INT TERM HUP
 
 # ---- Requests and checks.
 
@@ -65,9 +83,10 @@ curl() {
     command curl -q --silent --noproxy '*' --max-time 10 "$@"
 }
 
-# host NODE, url NODE
-host() { echo "$SUBNET.$1"; }
-url() { echo "$SUBNET.$1:8000"; }
+# url NODE
+url() {
+    echo "$(host "$1"):8000"
+}
 
 # not COMMAND...
 # Unlike the shell's "!", this can be passed as an argument to wait_for.
@@ -97,6 +116,11 @@ expect_status() {
         fail "curl $* returned $actual_status instead of $expected_status:" \
             "$(head -c 200 "$dir/body")"
     fi
+}
+
+# has_logged NODE PATTERN
+has_logged() {
+    grep -q -- "$2" "$dir/n$1.log"
 }
 
 # write_fixed_keys NODE
@@ -170,11 +194,33 @@ stop_process() {
 # ---- Nodes.
 
 # start_node NODE [FLAG...]
+# With IPv6, the nodes with even numbers listen on 0.0.0.0, as a node in a
+# container would. That value must include the IPv6 addresses.
 start_node() {
     new_node=$1
     shift
-    spawn "n$new_node" "$ESTORAJE" -name "n$new_node" \
-        -host "$(host "$new_node")" -dataPath "$dir/n$new_node" "$@"
+    echo "$*" >"$dir/n$new_node.flags"
+    if [ "$NETWORK" = ipv6 ] && [ $((new_node % 2)) = 0 ]; then
+        set -- -listen 0.0.0.0 "$@"
+    fi
+    spawn "n$new_node" on_machine "$new_node" "$ESTORAJE" -name "n$new_node" \
+        -host "$(bare_host "$new_node")" -dataPath "$dir/n$new_node" "$@"
+}
+
+# restart_node NODE
+# Start a node that has exited, with the same flags as the last time.
+restart_node() {
+    # shellcheck disable=SC2046 # No flag contains a space.
+    start_node "$1" $(cat "$dir/n$1.flags")
+}
+
+# Print the numbers of the nodes that were started and have not been waited for.
+running_nodes() {
+    for running_node in 1 2 3 4 5 6 7 8; do
+        if [ -e "$dir/n$running_node.pid" ]; then
+            echo $running_node
+        fi
+    done
 }
 
 # start_cluster_node NODE [FLAG...]
@@ -187,6 +233,17 @@ start_cluster_node() {
 kill_node() {
     kill_process "n$1"
     wait_for 10 "the sidecar of n$1 to exit" not curl "$(host "$1"):2379/health"
+}
+
+# kill_nodes NODE...
+# Send all signals first, so that the cluster has no time to reconfigure.
+kill_nodes() {
+    for killed_node in "$@"; do
+        send_signal KILL "n$killed_node"
+    done
+    for killed_node in "$@"; do
+        kill_node "$killed_node" 2>/dev/null
+    done
 }
 
 # wait_until_ready NODE
@@ -227,14 +284,45 @@ is_etcd_healthy() {
     curl --fail "$(host "$1"):2379/health"
 }
 
+# start_cluster [FLAG...]
 # Start nodes 1, 2 and 3, each with an etcd sidecar, and wait until they are
 # ready.
+# shellcheck disable=SC2120 # Most scenarios pass no flags.
 start_cluster() {
     for founder in 1 2 3; do
-        start_cluster_node $founder
+        start_cluster_node $founder "$@"
     done
     for founder in 1 2 3; do
         wait_until_ready $founder
     done
     wait_until_rebalanced 1
+}
+
+# ---- An external etcd.
+
+# start_etcd [FLAG...]
+# etcd cannot bind to a hostname, so in that mode it binds to all addresses.
+# shellcheck disable=SC2120 # Most scenarios pass no flags.
+start_etcd() {
+    etcd_address=$(host $ETCD_MACHINE | sed 's/^machine.*/0.0.0.0/')
+    spawn etcd on_machine $ETCD_MACHINE etcd --data-dir "$dir/etcd" \
+        --listen-client-urls "http://$etcd_address:2379" \
+        --listen-peer-urls "http://$etcd_address:2380" \
+        --advertise-client-urls "$ETCD_URL" "$@"
+    wait_for 20 "etcd to start" curl --fail "$ETCD_URL/version"
+}
+
+# start_nodes_with_external_etcd NODE...
+start_nodes_with_external_etcd() {
+    for external_node in "$@"; do
+        start_node "$external_node" -etcd "$ETCD_URL"
+        wait_until_ready "$external_node"
+    done
+    wait_until_rebalanced "$1"
+}
+
+# etcdctl ARGUMENT...
+etcdctl() {
+    ETCDCTL_API=3 command etcdctl --endpoints "$ETCD_URL" "$@" \
+        >"$dir/etcdctl.log" 2>&1 || fail "etcdctl $*: $(cat "$dir/etcdctl.log")"
 }

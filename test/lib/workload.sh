@@ -109,3 +109,68 @@ check_requests() {
             exit problems != ""
         }' "$dir/requests"
 }
+
+# ---- The writer.
+#
+# The writer is a second client, for scenarios in which requests may fail. It
+# stores new keys through all running nodes and never overwrites a key, so a
+# lost write stays visible. The value of the key unique/ROUND/N is ROUND. The
+# file $dir/acknowledged lists the keys that were acknowledged.
+
+WRITER_KEYS_PER_ROUND=10
+WRITER_PAUSE_SECONDS=0.05
+WRITER_TIMEOUT_SECONDS=1
+
+# writer_round NODE ROUND
+writer_round() {
+    curl --fail --fail-early --max-time $WRITER_TIMEOUT_SECONDS -X PUT -d "$2" \
+        -w '%{http_code} %{url_effective}\n' \
+        "$(url "$1")/unique/$2/[1-$WRITER_KEYS_PER_ROUND]" |
+        sed -n 's|^20[14] .*/unique/|unique/|p' >>"$dir/acknowledged"
+}
+
+writer_loop() {
+    round=0
+    while [ ! -e "$dir/stop-writer" ]; do
+        for write_node in $(running_nodes); do
+            round=$((round + 1))
+            writer_round "$write_node" $round
+        done
+        sleep $WRITER_PAUSE_SECONDS
+    done
+}
+
+acknowledged_key_count() {
+    wc -l <"$dir/acknowledged"
+}
+
+writer_has_stored() {
+    [ "$(acknowledged_key_count)" -ge "$1" ]
+}
+
+wait_for_writer_progress() {
+    wait_for 30 "the writer to make progress" writer_has_stored \
+        $(($(acknowledged_key_count) + 10 * WRITER_KEYS_PER_ROUND))
+}
+
+start_writer() {
+    touch "$dir/acknowledged"
+    spawn writer writer_loop
+    wait_for_writer_progress
+}
+
+stop_writer() {
+    touch "$dir/stop-writer"
+    wait_for_exit writer
+}
+
+# expect_acknowledged_keys NODE
+# Read every key that has been acknowledged so far, and check its value.
+expect_acknowledged_keys() {
+    cp "$dir/acknowledged" "$dir/keys"
+    sed "s|^|url = $(url "$1")/|" "$dir/keys" |
+        curl --config - --fail --fail-early -w ' %{http_code}\n' >"$dir/values"
+    wrong=$(paste "$dir/keys" "$dir/values" |
+        awk '{ split($1, path, "/") } path[2] != $2 || $3 != 200 { print; exit }')
+    [ -z "$wrong" ] || fail "n$1 did not return an acknowledged key: $wrong"
+}

@@ -15,8 +15,8 @@ mkdir "$dir/n1"
 if ! error=$(unshare -rm sh -c "$MOUNT_AND_RUN" "$dir/n1" true 2>&1); then
     skip "this user cannot mount a tmpfs in a new namespace ($error)"
 fi
-spawn n1 unshare -rm sh -c "$MOUNT_AND_RUN" "$dir/n1" \
-    "$ESTORAJE" -host "$(host 1)" -dataPath "$dir/n1"
+spawn n1 on_machine 1 unshare -rm sh -c "$MOUNT_AND_RUN" "$dir/n1" \
+    "$ESTORAJE" -host "$(bare_host 1)" -dataPath "$dir/n1"
 wait_until_ready 1
 write_fixed_keys 1
 

@@ -1,21 +1,17 @@
 #!/bin/sh
 # A fourth node joins, and then one of the founders is decommissioned. It exits
 # once its partitions have moved. Clients see no errors.
-. test/lib/scenario.sh
-. test/lib/workload.sh
-
-EXIT_REMOVED=2
+. test/lib/operations.sh
 
 start_cluster
 write_fixed_keys 1
 start_workload 2 3
 
-start_cluster_node 4 -add
+join 4 1
 wait_until_ready 4
 wait_until_rebalanced 4
 
-expect_status 202 -X DELETE "$(url 2)/_nodes/delete/n1"
-expect_exit n1 $EXIT_REMOVED
+decommission 1 2
 wait_until_rebalanced 2
 
 stop_workload 0

@@ -26,12 +26,12 @@ listen estoraje
     server n2 $(url 2) check
     server n3 $(url 3) check
 END
-    spawn haproxy haproxy -db -f "$dir/haproxy.cfg"
+    spawn haproxy on_machine $BALANCER_MACHINE haproxy -db -f "$dir/haproxy.cfg"
     wait_for 10 "haproxy to start" curl --fail "$(url $BALANCER_MACHINE)/_ready"
 }
 
-# restart_node NODE
-restart_node() {
+# restart_gracefully NODE
+restart_gracefully() {
     send_signal TERM "n$1"
     expect_exit "n$1" 0
     start_cluster_node "$1"
@@ -44,7 +44,7 @@ start_cluster
 start_balancer
 start_workload $BALANCER_MACHINE
 for node in 1 2 3; do
-    restart_node $node
+    restart_gracefully $node
 done
 stop_workload 0
 pass "$workload_summary"

@@ -7,10 +7,7 @@ start_cluster
 write_fixed_keys 1
 key_url=$(url 1)/fixed/1
 
-# Send both signals first, so that the cluster has no time to reconfigure.
-kill -KILL "$(pid_of n2)" "$(pid_of n3)"
-wait_for_exit n2
-wait_for_exit n3
+kill_nodes 2 3
 wait_for 5 "n1 to stop serving reads" not curl --fail "$key_url"
 expect_status 503 "$key_url"
 expect_status 503 -X PUT -d changed "$key_url"

@@ -1,7 +1,6 @@
 #!/bin/sh
 # A node returns with an old copy of its data directory, and then with an empty
-# directory. It catches up both times, and clients see no errors. The scenario
-# replace-machine also repairs the node's etcd member.
+# directory. It catches up both times, and clients see no errors.
 . test/lib/scenario.sh
 . test/lib/workload.sh
 

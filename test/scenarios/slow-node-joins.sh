@@ -16,16 +16,12 @@ PARTITIONS=4
 # This script mounts it on the directory $0 and runs the command in "$@".
 MOUNT_AND_RUN="mount -t tmpfs -o size=${DISK_MB}m none \"\$0\" && exec \"\$@\""
 
-# etcd runs on its own, because a sidecar would not fit on the small disks.
-ETCD_MACHINE=9
-ETCD_URL=http://$(host $ETCD_MACHINE):2379
-
 # start_node_with_small_disk NODE
 start_node_with_small_disk() {
     mkdir -p "$dir/n$1"
-    spawn "n$1" unshare -rm sh -c "$MOUNT_AND_RUN" "$dir/n$1" \
-        "$ESTORAJE" -name "n$1" -host "$(host "$1")" -dataPath "$dir/n$1" \
-        -etcd "$ETCD_URL" -partitions $PARTITIONS
+    spawn "n$1" on_machine "$1" unshare -rm sh -c "$MOUNT_AND_RUN" "$dir/n$1" \
+        "$ESTORAJE" -name "n$1" -host "$(bare_host "$1")" \
+        -dataPath "$dir/n$1" -etcd "$ETCD_URL" -partitions $PARTITIONS
 }
 
 # put_values PATTERN
@@ -49,10 +45,8 @@ if ! error=$(unshare -rm sh -c "$MOUNT_AND_RUN" "$dir/n1" true 2>&1); then
 fi
 make -s build/test/faults.so || fail "could not build the fault library"
 
-spawn etcd etcd --data-dir "$dir/etcd" \
-    --listen-client-urls "$ETCD_URL" --advertise-client-urls "$ETCD_URL" \
-    --listen-peer-urls "http://$(host $ETCD_MACHINE):2380"
-wait_for 20 "etcd to start" is_etcd_healthy $ETCD_MACHINE
+# etcd runs on its own, because a sidecar would not fit on the small disks.
+start_etcd
 for node in 1 2 3; do
     start_node_with_small_disk $node
     wait_until_ready $node
@@ -66,8 +60,8 @@ put_values "lasting/[1-$LASTING_KEYS]"
 # The marker file makes every iteration of n4's event loop slow.
 mkdir "$dir/n4"
 touch "$dir/n4/little-cpu"
-spawn n4 env LD_PRELOAD="$PWD/build/test/faults.so" "$ESTORAJE" -name n4 \
-    -host "$(host 4)" -dataPath "$dir/n4" -etcd "$ETCD_URL"
+spawn n4 on_machine 4 env LD_PRELOAD="$PWD/build/test/faults.so" "$ESTORAJE" \
+    -name n4 -host "$(bare_host 4)" -dataPath "$dir/n4" -etcd "$ETCD_URL"
 wait_for 60 "n4 to start copying" is_receiving_logs 4
 
 deadline=$(($(date +%s) + TIME_LIMIT_SECONDS))

@@ -68,7 +68,7 @@ run curl "$(url 2)/greeting"
 explain "In the source: write_execute(), read_evaluate()"
 
 next_step "3. Each key has three replicas"
-leader=$(curl "$(url 1)/_nodes/greeting" | sed 's/:.*//; s/.*\.//')
+leader=$(curl "$(url 1)/_nodes/greeting" | sed 's/]*:8000.*//; s/.*[^0-9]//')
 follower=$((leader % 3 + 1))
 other_follower=$((follower % 3 + 1))
 explain "The key's hash determines its partition. The first replica of that" \
@@ -119,10 +119,12 @@ explain "In the source: follower_send_fetch(), handle_fetch()," \
     "plan_promotions()"
 
 next_step "7. A fourth node joins"
-explain "n4 has no data, so it needs a full resync of each non-empty" \
-    "partition that is assigned to it. An old replica is removed only after" \
-    "n4 has caught up. Resyncs are logged in batches, up to a second late."
-start_cluster_node 4 -add
+explain "n4 is started with -join http://$(url 1), which is all that it needs" \
+    "to know about the cluster. n4 has no data, so it needs a full resync of" \
+    "each non-empty partition that is assigned to it. An old replica is" \
+    "removed only after n4 has caught up. Resyncs are logged in batches, up" \
+    "to a second late."
+start_node 4 -join "http://$(url 1)"
 wait_until_ready 4
 wait_until_rebalanced 4
 wait_for 10 "n4 to log its resyncs" grep resync "$dir/n4.log"
