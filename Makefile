@@ -129,6 +129,15 @@ build/test/sim build/test/sim-asan: test/sim/main.c $(TEST_HEADERS) $(PROGRAM)
 mutants: need-test ## Check that the simulation detects deliberate bugs
 	@test/tools/mutants.sh $(names)
 
+FUZZ_SECONDS ?= 40
+
+fuzz: build/fuzz/fuzzer ## Fuzz the parsers (names="...", FUZZ_SECONDS=40 for each)
+	@$(NO_ASLR) test/tools/fuzz.sh $(FUZZ_SECONDS) $(names)
+
+build/fuzz/fuzzer: $(wildcard test/fuzz/*.[ch]) $(PROGRAM) | need-fuzz
+	@mkdir -p $(@D)
+	clang $(ALWAYS) -g $(SANITIZE) -fsanitize=fuzzer -o $@ test/fuzz/main.c
+
 # In `make puzzle new` and `make puzzle hint`, the second word is a separate
 # goal, which does nothing by itself.
 puzzle: need-test ## Find a hidden bug (also: make puzzle hint, make puzzle new)
@@ -193,6 +202,9 @@ need-cluster: ; @test/tools/need.sh $(CLUSTER)
 need-test: ; @test/tools/need.sh $(CLUSTER) cmocka.h:libcmocka-dev
 need-scenarios: ; @test/tools/need.sh $(CLUSTER) etcdctl:etcd-client \
     ip:iproute2 nft:nftables
+need-fuzz:
+	@CC=clang test/tools/need.sh clang:clang stdio.h:libc6-dev \
+	    sanitizer/asan_interface.h:libclang-rt-dev
 need-bench: ; @test/tools/need.sh $(CLUSTER) wrk:wrk
 need-check: need-test
 	@test/tools/need.sh gcc:gcc clang:clang musl-gcc:musl-tools \
@@ -205,8 +217,8 @@ help: ## Print this list
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1	\2/p' Makefile | expand -t 22
 
 .PHONY: install start run restart status stop clear
-.PHONY: test mutants puzzle new hint
+.PHONY: test mutants fuzz puzzle new hint
 .PHONY: scenarios tour bench check $(CHECKS) check-size clean help
-.PHONY: need-cluster need-test need-scenarios need-bench need-check
+.PHONY: need-cluster need-test need-scenarios need-fuzz need-bench need-check
 .DELETE_ON_ERROR:
 .SECONDARY:
