@@ -601,8 +601,8 @@ enum conn_kind {
 struct conn {
     enum conn_kind kind;
     int fd;
-    unsigned poll_index; /* Its position in loop.conns and loop.polls. */
-    bool is_scheduled;   /* It is in loop.scheduled. */
+    unsigned index;    /* Its position in loop.conns. */
+    bool is_scheduled; /* It is in loop.scheduled. */
     bool is_established;
     bool is_dead; /* It will be freed at the end of this iteration. */
     uint64_t last_io_at;
@@ -849,9 +849,8 @@ struct loop {
     struct pollfd *polls; /* In the same order as conns. */
     unsigned conn_count, conn_limit;
     bool is_accept_paused; /* We are at the limit, and no client is idle. */
-    unsigned hot_count;    /* See loop_poll(). */
-    uint64_t last_full_poll_at;
-    struct conn **scheduled; /* To be visited at the end of the iteration. */
+    uint64_t next_full_poll_at; /* See loop_poll(). */
+    struct conn **scheduled;    /* To be visited at the end of the iteration. */
     size_t scheduled_count;
     bool is_partition_scheduled[RING_PARTITIONS_MAX];
 
@@ -3218,28 +3217,20 @@ static void fd_configure(int fd) {
     setsockopt(fd, IPPROTO_TCP, TCP_NODELAY, &enabled, sizeof enabled);
 }
 
-/* Put a connection and its poll entry at an index of the event loop's
- * arrays. */
-static void conn_place(struct conn *conn, struct pollfd entry, unsigned index) {
-    node->loop.conns[index] = conn;
-    node->loop.polls[index] = entry;
-    conn->poll_index = index;
-}
-
 /* Add a file descriptor to the event loop, which takes ownership of it. */
 static struct conn *conn_create(int fd, enum conn_kind kind) {
     struct loop *loop = &node->loop;
     struct conn *conn = xcalloc(1, sizeof *conn);
-    unsigned index = loop->conn_count++;
 
+    conn->index = loop->conn_count++;
     conn->kind = kind;
     conn->fd = fd;
     conn->last_io_at = node->now;
     conn->last_received_runtime = node->runtime;
     conn->remote.slot = NO_SLOT;
-    loop->conns = array_grow(loop->conns, index, sizeof *loop->conns);
-    loop->polls = array_grow(loop->polls, index, sizeof *loop->polls);
-    conn_place(conn, (struct pollfd){.fd = fd, .events = POLLIN}, index);
+    loop->conns = array_grow(loop->conns, conn->index, sizeof *loop->conns);
+    loop->polls = array_grow(loop->polls, conn->index, sizeof *loop->polls);
+    loop->conns[conn->index] = conn;
     fd_configure(fd);
     return conn;
 }
@@ -10654,7 +10645,7 @@ static unsigned listener_open(enum conn_kind kind, const char *host,
 
     if (fd < 0 || listen(fd, LISTEN_BACKLOG) != 0)
         return 0;
-    conn_schedule(conn_create(fd, kind));
+    conn_create(fd, kind);
 
     /* The port is at the same offset in IPv4 and IPv6 addresses. */
     getsockname(fd, (struct sockaddr *)&address, &address_len);
@@ -10953,7 +10944,7 @@ static void listener_accept(const struct conn *listener, enum conn_kind kind,
         int fd = is_at_limit ? -1 : accept(listener->fd, NULL, NULL);
 
         if (fd >= 0) {
-            conn_schedule(conn_create(fd, kind));
+            conn_create(fd, kind);
             continue;
         }
         /* Only on the first attempt do we know that a connection is waiting. */
@@ -10997,54 +10988,75 @@ static void conn_handle_events(struct conn *conn, short events) {
     }
 }
 
-/* Move every connection except idle clients to the front of the poll array. */
-static void loop_sort_hot_first(struct loop *loop) {
-    loop->hot_count = 0;
-    for (unsigned i = 0; i < loop->conn_count; i++) {
-        struct conn *conn = loop->conns[i];
-        struct pollfd entry = loop->polls[i];
+/* Return true if we want more input from a client. This is the backpressure
+ * that keeps a fast sender from filling our memory. */
+static bool client_wants_input(const struct conn *conn) {
+    const struct client *client = &conn->client;
+    size_t unsent = conn_unsent_bytes(conn);
 
-        if (conn->kind == CONN_CLIENT &&
-            node->now > conn->last_io_at + COLD_AFTER_MS)
-            continue;
-        conn_place(loop->conns[loop->hot_count], loop->polls[loop->hot_count],
-                   i);
-        conn_place(conn, entry, loop->hot_count++);
-    }
+    if (client->has_input_ended || client_is_waiting(client) ||
+        client->is_paused)
+        return false;
+    if (client->state != CLIENT_HEADERS && client->state != CLIENT_BODY)
+        return false;
+    return client->is_closing ? unsent == 0 : unsent < OUTPUT_MAX;
+}
+
+/* Return the events to poll a connection for. */
+static short conn_wanted_events(const struct conn *conn) {
+    bool wants_input = true;
+    bool wants_output = conn_unsent_bytes(conn) > 0 || conn->client.is_paused;
+
+    /* A connection that is still scheduled has not used its last input. */
+    if (conn->is_scheduled)
+        return 0;
+    if (conn->kind == CONN_CLIENT)
+        wants_input = client_wants_input(conn);
+    if (conn->kind == CONN_CLIENT_LISTENER)
+        wants_input = !node->loop.is_accept_paused;
+    return (short)((wants_input ? POLLIN : 0) | (wants_output ? POLLOUT : 0));
 }
 
 /* Step 1. Wait for events, and return the number of connections that have some.
  *
  * The cost of poll() grows with the number of connections, even if they are
- * idle. So as long as the recently active, "hot" connections have events, we
- * poll the "cold" ones only every COLD_POLL_MS. */
+ * idle. So as long as other connections keep us busy, we poll the clients that
+ * have been idle for a while only every COLD_POLL_MS. */
 static int loop_poll(struct loop *loop, int timeout_ms) {
-    bool has_cold_conns = loop->hot_count < loop->conn_count;
-    bool is_full_poll_due = node->now >= loop->last_full_poll_at + COLD_POLL_MS;
+    bool is_full_poll =
+        node->now >= loop->next_full_poll_at || node_is_stopping();
 
-    if (has_cold_conns && !is_full_poll_due && !node_is_stopping()) {
-        int ready_count = poll(loop->polls, loop->hot_count, 0);
+    if (is_full_poll)
+        loop->next_full_poll_at = node->now + COLD_POLL_MS;
+    for (unsigned i = 0; i < loop->conn_count; i++) {
+        const struct conn *conn = loop->conns[i];
+        bool is_cold = conn->kind == CONN_CLIENT &&
+                       node->now > conn->last_io_at + COLD_AFTER_MS;
 
-        if (ready_count != 0)
-            return ready_count;
+        if (is_cold && !is_full_poll) {
+            loop->polls[i].fd = -1; /* poll() skips this entry. */
+            timeout_ms = 0;
+        } else {
+            loop->polls[i] =
+                (struct pollfd){conn->fd, conn_wanted_events(conn), 0};
+        }
     }
-    loop->last_full_poll_at = node->now;
-    loop_sort_hot_first(loop);
-    return poll(loop->polls, loop->conn_count, timeout_ms);
+    int ready_count = poll(loop->polls, loop->conn_count, timeout_ms);
+    if (ready_count == 0)
+        loop->next_full_poll_at = 0;
+    return ready_count;
 }
 
 /* Step 2. Once the budget is spent, clients wait for the next iteration. */
-static void loop_read(struct loop *loop, int ready_count) {
+static void loop_read(struct loop *loop) {
     uint64_t deadline = now_ms() + CLIENT_BUDGET_MS;
+    unsigned polled_count = loop->conn_count; /* Handlers add connections. */
 
-    for (unsigned i = 0; i < loop->conn_count && ready_count > 0; i++) {
+    for (unsigned i = 0; i < polled_count; i++) {
         if (loop->polls[i].revents == 0)
             continue;
-        if (loop->conns[i]->kind == CONN_CLIENT && now_ms() >= deadline)
-            continue;
-        conn_handle_events(loop->conns[i], loop->polls[i].revents);
-        loop->polls[i].revents = 0;
-        ready_count--;
+        if (loop->conns[i]->kind != CONN_CLIENT || now_ms() < deadline)
+            conn_handle_events(loop->conns[i], loop->polls[i].revents);
     }
 }
 
@@ -11066,10 +11078,10 @@ static void conn_free(struct conn *conn) {
     if (node->etcd.conn == conn)
         node->etcd.conn = NULL;
 
-    /* The last connection takes its place in the poll array. */
+    /* The last connection takes its place in the array. */
     loop->conn_count--;
-    conn_place(loop->conns[loop->conn_count], loop->polls[loop->conn_count],
-               conn->poll_index);
+    loop->conns[conn->index] = loop->conns[loop->conn_count];
+    loop->conns[conn->index]->index = conn->index;
     close(conn->fd);
     buf_free(&conn->in);
     buf_free(&conn->out);
@@ -11080,34 +11092,7 @@ static void conn_free(struct conn *conn) {
     free(conn);
 }
 
-/* Return true if we want more input from a client. This is the backpressure
- * that keeps a fast sender from filling our memory. */
-static bool client_wants_input(const struct conn *conn) {
-    const struct client *client = &conn->client;
-    size_t unsent = conn_unsent_bytes(conn);
-
-    if (client->has_input_ended || client_is_waiting(client) ||
-        client->is_paused)
-        return false;
-    if (client->state != CLIENT_HEADERS && client->state != CLIENT_BODY)
-        return false;
-    return client->is_closing ? unsent == 0 : unsent < OUTPUT_MAX;
-}
-
-/* Return the events to poll a connection for. */
-static short conn_wanted_events(const struct conn *conn) {
-    bool wants_input = true;
-    bool wants_output = conn_unsent_bytes(conn) > 0 || conn->client.is_paused;
-
-    if (conn->kind == CONN_CLIENT)
-        wants_input = client_wants_input(conn);
-    if (conn->kind == CONN_CLIENT_LISTENER)
-        wants_input = !node->loop.is_accept_paused;
-    return (short)((wants_input ? POLLIN : 0) | (wants_output ? POLLOUT : 0));
-}
-
-/* Send a connection's output. Then free the connection if it is finished, or
- * else prepare it for the next poll(). */
+/* Send a connection's output. Then free the connection if it is finished. */
 static void conn_finish_iteration(struct conn *conn) {
     const struct client *client = &conn->client;
 
@@ -11127,8 +11112,6 @@ static void conn_finish_iteration(struct conn *conn) {
         client_is_waiting(client) || client->is_paused || !is_flushed;
     if (conn->is_dead || (client->has_input_ended && !has_work))
         conn_free(conn);
-    else
-        node->loop.polls[conn->poll_index].events = conn_wanted_events(conn);
 }
 
 /* Step 6. Clients take turns, one step at a time. Once the budget is spent, the
@@ -11142,7 +11125,7 @@ static void loop_serve(struct loop *loop) {
         bool is_client = conn->kind == CONN_CLIENT;
 
         if (is_client && now_ms() >= deadline) {
-            loop->polls[conn->poll_index].events = 0;
+
             loop->scheduled[deferred_count++] = conn;
         } else if (is_client && client_step(conn)) {
             /* Move it to the back of the queue. */
@@ -11195,8 +11178,7 @@ static void conns_check_timeouts(struct loop *loop) {
             node->runtime > conn->last_received_runtime + LINK_TIMEOUT_MS)
             conn_close(conn);
 
-        /* This resumes paused listeners and clients that wait for our
-         * startup. */
+        /* This resumes the clients that wait for our startup. */
         conn_schedule(conn);
     }
 }
@@ -11379,7 +11361,8 @@ static void loop_iterate(struct loop *loop) {
 
     /* We read before we run the timers, so that no peer times out while its
      * heartbeat reply is waiting in our socket. */
-    loop_read(loop, ready_count);
+    if (ready_count > 0)
+        loop_read(loop);
     if (node->now >= loop->last_tick_at + (uint64_t)tick_ms)
         loop_tick(loop);
 
