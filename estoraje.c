@@ -6243,18 +6243,18 @@ static void plan_note_obstacle(const char *obstacle) {
 /* Return true if we may take over the name of an unreachable member that has
  * another data directory. */
 static bool member_can_be_replaced(unsigned slot) {
-    const struct member *member = &node->view->members[slot];
+    bool may_be_restarting =
+        !member_has_our_address(&node->view->members[slot]) &&
+        node->runtime <= node->peers[slot].last_heard_runtime + NAME_HOLD_MS;
 
-    if (view_has_replicas_on(node->view, slot)) {
-        plan_note_obstacle(
-            "an unreachable node with this -name still holds data that is not "
-            "in this -dataPath; mount or restore its directory, or, if it is "
-            "lost for good, remove that node with DELETE "
-            "/_nodes/delete/NAME?force");
-        return false;
-    }
-    return member_has_our_address(member) ||
-           node->runtime > node->peers[slot].last_heard_runtime + NAME_HOLD_MS;
+    if (!may_be_restarting && !view_has_replicas_on(node->view, slot))
+        return true;
+    plan_note_obstacle(
+        "an unreachable node with this -name still holds data that is not in "
+        "this -dataPath, or may be restarting; if this persists, mount or "
+        "restore its directory, or, if that is lost for good, remove the node "
+        "with DELETE /_nodes/delete/NAME?force");
+    return false;
 }
 
 /* Put this process and its addresses into a slot. The members of a generation
@@ -6652,10 +6652,10 @@ static void view_adopt_proposal(const struct view *proposal) {
 #define ETCD_OUTAGE_MS 5000
 
 #define ETCD_RECOVERY_ADVICE \
-    "; if it was emptied or restored, see \"Recovering etcd\" in the README"
+    "; if this persists, see \"Recovering etcd\" in the README"
 
 static const char etcd_unreachable[] = "is unreachable or is not responding";
-static const char etcd_empty[] = "has no view" ETCD_RECOVERY_ADVICE;
+static const char etcd_empty[] = "has no view yet" ETCD_RECOVERY_ADVICE;
 
 /* ---- Just enough base64 and JSON. */
 
@@ -6663,18 +6663,16 @@ static const char base64_digits[] =
     "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
 
 static void base64_encode(struct buf *out, struct slice data) {
-    uint32_t bits = 0;
-    unsigned bit_count = 0;
+    /* Each digit takes six bits, which lie within two adjacent bytes. */
+    for (size_t bit = 0; bit < 8 * data.len; bit += 6) {
+        size_t i = bit / 8;
+        unsigned pair = data.data[i] * 256u;
 
-    for (size_t i = 0; i < data.len; i++) {
-        bits = bits << 8 | data.data[i];
-        for (bit_count += 8; bit_count >= 6; bit_count -= 6)
-            buf_add(out, &base64_digits[(bits >> (bit_count - 6)) % 64], 1);
+        if (i + 1 < data.len)
+            pair += data.data[i + 1];
+        buf_add(out, &base64_digits[(pair >> (10 - bit % 8)) % 64], 1);
     }
-    if (bit_count > 0) {
-        buf_add(out, &base64_digits[(bits << (6 - bit_count)) % 64], 1);
-        buf_add_text(out, bit_count == 2 ? "==" : "=");
-    }
+    buf_add(out, "==", (3 - data.len % 3) % 3);
 }
 
 /* Decode up to the first character that is not a base64 digit. */
@@ -6822,11 +6820,9 @@ static void etcd_fail_call(struct etcd *etcd, const char *problem) {
 static void etcd_finish_call(struct etcd *etcd) {
     struct etcd_server *server = etcd->server;
 
-    if (!etcd_server_works(server))
+    if (etcd->is_down || !etcd_server_works(server))
         server_log("info", "etcd at %s:%u is available again",
                    server->endpoint.host, server->endpoint.port);
-    else if (etcd->is_down)
-        server_log("info", "etcd is available again");
     server->problem[0] = '\0';
     etcd->is_down = false;
     etcd->must_overwrite = false;
@@ -7076,18 +7072,19 @@ static bool etcd_is_external(void) {
  * The sidecar must not outlive the node, even after kill -9. We therefore start
  * a shell, which does two things. It starts a background job that waits on a
  * pipe from this process, the lifeline, and then it replaces itself with etcd.
- * When the lifeline is closed, the job kills the whole process group. */
+ * When the lifeline is closed, the job gives etcd a moment to transfer its
+ * leadership, and then kills the whole process group. */
 
 #define SIDECAR_START_LIMIT    3
 #define SIDECAR_RESTART_MS     1000 /* Multiplied by the start count. */
 #define SIDECAR_RESTART_MAX_MS 10000
-#define SIDECAR_HAND_OVER_MS   100
 
 /* $1 holds the flags that vary. The environment is cleared, because proxy
  * settings and ETCD_ variables would affect etcd. Fast elections shorten
  * failover, and dropping old views saves memory. */
 static const char sidecar_script[] =
-    "set -f; exec 3<&0; { read -r line; kill -9 0; } <&3 & "
+    "set -f; exec 3<&0; "
+    "{ read -r line; kill $$ && sleep 0.1; kill -9 0; } <&3 2>/dev/null & "
     "exec env -i PATH=\"$PATH\" "
     "${ETCD_UNSUPPORTED_ARCH:+ETCD_UNSUPPORTED_ARCH=$ETCD_UNSUPPORTED_ARCH} "
     "etcd $1 --heartbeat-interval 50 --election-timeout 500 "
@@ -7143,8 +7140,9 @@ static void sidecar_prepare(struct sidecar *sidecar) {
                   "cannot find etcd in PATH; install etcd 3.4 or later, or use "
                   "-etcd with the URL of a running one");
     strcpy(sidecar->directory, "etcd-0");
-    rename("etcd",
-           sidecar->directory); /* Earlier versions had no generations. */
+
+    /* Earlier versions of this program had no generations. */
+    rename("etcd", sidecar->directory);
     if (is_founding)
         etcd_create_directory(0);
 }
@@ -7194,12 +7192,6 @@ static void sidecar_kill(struct sidecar *sidecar) {
     sidecar->lifeline_fd = 0;
 }
 
-/* Before we exit, let the sidecar transfer its leadership, if it has any. */
-static void sidecar_hand_over(const struct sidecar *sidecar) {
-    if (sidecar->pid > 0 && kill(sidecar->pid, SIGTERM) == 0)
-        poll(NULL, 0, SIDECAR_HAND_OVER_MS);
-}
-
 /* Return true if the running process belongs to the current generation. */
 static bool sidecar_is_running(const struct sidecar *sidecar) {
     return sidecar->pid > 0 && sidecar->start_count > 0;
@@ -7228,21 +7220,17 @@ static void sidecar_step(struct sidecar *sidecar) {
     sidecar->start_count++;
 
     /* Rule 4. etcd would create the directory if it were missing. */
-    if (access(sidecar->directory, F_OK) != 0) {
-        if (sidecar->start_count == 1)
-            server_log(
-                "warning",
-                "cannot start the etcd sidecar, because %s/%s is missing",
-                node->flags.data_path, sidecar->directory);
-        return;
-    }
+    bool has_directory = access(sidecar->directory, F_OK) == 0;
     if (sidecar->start_count <= sidecar->start_limit)
-        server_log(sidecar->start_count == 1 ? "info" : "warning",
-                   "starting the etcd sidecar: generation=%" PRIu64
-                   " attempt=%u log=%s/etcd.log",
-                   node->etcd.generation, sidecar->start_count,
-                   node->flags.data_path);
-    sidecar_start(sidecar);
+        server_log(
+            has_directory && sidecar->start_count == 1 ? "info" : "warning",
+            "%s: directory=%s attempt=%u log=%s/etcd.log",
+            has_directory ? "starting the etcd sidecar"
+                          : "cannot start the etcd sidecar, because its "
+                            "directory is missing",
+            sidecar->directory, sidecar->start_count, node->flags.data_path);
+    if (has_directory)
+        sidecar_start(sidecar);
 }
 
 /* Return true if a port is in use, or if another member on our host would use
@@ -11477,7 +11465,7 @@ static void NORETURN shutdown_finish(const struct loop *loop) {
         }
     }
     fsync(node->disk.directory_fd);
-    sidecar_hand_over(&node->sidecar);
+
     exit(EXIT_SUCCESS);
 }
 
