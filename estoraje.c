@@ -3283,15 +3283,6 @@ static void conn_flush(struct conn *conn) {
     buf_shrink(&conn->out);
 }
 
-/* Resolve a numeric host at once, or hand a hostname to a worker. */
-static void endpoint_start_resolve(struct endpoint *endpoint) {
-    endpoint_resolve(endpoint, AI_NUMERICHOST);
-    if (endpoint->address_len > 0)
-        return;
-    endpoint->is_resolving = job_submit((struct job){
-        .kind = JOB_RESOLVE, .endpoint = *endpoint, .destination = endpoint});
-}
-
 /* Start connecting to etcd, or to the peer in `slot`. The caller can queue
  * output right away. Return NULL if the address is not known yet or no socket
  * is available. */
@@ -3299,10 +3290,17 @@ static struct conn *endpoint_connect(struct endpoint *endpoint,
                                      enum conn_kind kind, unsigned slot) {
     struct sockaddr *address = (struct sockaddr *)&endpoint->address;
 
-    if (endpoint->address_len == 0 && !endpoint->is_resolving)
-        endpoint_start_resolve(endpoint);
+    /* A numeric host is resolved at once, and a hostname by a worker. */
     if (endpoint->address_len == 0)
+        endpoint_resolve(endpoint, AI_NUMERICHOST);
+    if (endpoint->address_len == 0) {
+        if (!endpoint->is_resolving)
+            endpoint->is_resolving =
+                job_submit((struct job){.kind = JOB_RESOLVE,
+                                        .endpoint = *endpoint,
+                                        .destination = endpoint});
         return NULL;
+    }
     int fd = socket(endpoint->address.ss_family, SOCK_STREAM, 0);
     if (fd < 0)
         return NULL;
@@ -3548,19 +3546,17 @@ static const char *member_name(unsigned slot) {
 }
 
 /* Return the slot of an incarnation, or NO_SLOT if it is not in the view. */
-static unsigned view_find_incarnation(const struct view *view,
-                                      uint64_t incarnation) {
+static unsigned view_find_incarnation(uint64_t incarnation) {
     for (unsigned slot = 0; slot < NODES_MAX; slot++)
-        if (view->members[slot].incarnation == incarnation)
+        if (node->view->members[slot].incarnation == incarnation)
             return slot;
     return NO_SLOT;
 }
 
 /* Return the slot of a data directory, or NO_SLOT if it is not in the view. */
-static unsigned view_find_directory(const struct view *view,
-                                    uint64_t directory_id) {
+static unsigned view_find_directory(uint64_t directory_id) {
     for (unsigned slot = 0; slot < NODES_MAX; slot++)
-        if (view->members[slot].directory_id == directory_id)
+        if (node->view->members[slot].directory_id == directory_id)
             return slot;
     return NO_SLOT;
 }
@@ -3569,7 +3565,7 @@ static unsigned view_find_directory(const struct view *view,
  * previous incarnation. If there is none, return an empty entry. */
 static const struct member *own_directory_entry(void) {
     static const struct member none;
-    unsigned slot = view_find_directory(node->view, node->self.directory_id);
+    unsigned slot = view_find_directory(node->self.directory_id);
 
     return slot != NO_SLOT ? &node->view->members[slot] : &none;
 }
@@ -3584,13 +3580,8 @@ static unsigned slots_find(const uint8_t *slots, unsigned count,
     return index;
 }
 
-/* Return a node's rank. Nodes outside the set rank after all replicas. */
-static unsigned replica_set_rank(const struct replica_set *set, unsigned slot) {
-    return slots_find(set->slots, set->count, slot);
-}
-
 static bool replica_set_contains(const struct replica_set *set, unsigned slot) {
-    return replica_set_rank(set, slot) < set->count;
+    return slots_find(set->slots, set->count, slot) < set->count;
 }
 
 /* Return true if a set consists of exactly these slots, in this order. */
@@ -3613,7 +3604,8 @@ static const uint8_t *ring_slots(unsigned partition_id) {
     return node->ring.slots + partition_id * node->ring.replica_count;
 }
 
-/* Like replica_set_rank(), but for the ring's assignment. */
+/* Return a node's rank in the ring's assignment for a partition. A node that is
+ * not assigned ranks after all that are. */
 static unsigned ring_rank(unsigned partition_id, unsigned slot) {
     return slots_find(ring_slots(partition_id), node->ring.replica_count, slot);
 }
@@ -3622,12 +3614,12 @@ static bool ring_assigns(unsigned partition_id, unsigned slot) {
     return ring_rank(partition_id, slot) < node->ring.replica_count;
 }
 
-/* Assign the partitions to the members of a view that are not leaving. */
-static void ring_compute(struct ring *ring, const struct view *view) {
+/* Assign the partitions to the members that are not leaving. */
+static void ring_compute(struct ring *ring) {
     struct ring_member candidates[NODES_MAX] = {0};
 
     for (unsigned slot = 0; slot < NODES_MAX; slot++) {
-        const struct member *member = &view->members[slot];
+        const struct member *member = &node->view->members[slot];
 
         if (member_exists(member) && !member_is_leaving(member))
             candidates[slot] = (struct ring_member){member->name, member->zone};
@@ -3823,14 +3815,13 @@ static void file_read(const char *name, struct buf *text) {
 }
 
 /* Replace a file with a text and its checksum. Return 0 or an errno. */
-static int state_file_write(const char *name, const struct buf *text,
+static int state_file_write(const char *name, struct buf *text,
                             enum durability durability) {
-    struct buf contents = {0};
+    size_t len = text->len;
 
-    buf_add_slice(&contents, buf_slice(text));
-    buf_printf(&contents, "%" PRIx64 "\n", checksum(text->data, text->len, 0));
-    int error = file_replace(name, buf_slice(&contents), durability);
-    buf_free(&contents);
+    buf_printf(text, "%" PRIx64 "\n", checksum(text->data, len, 0));
+    int error = file_replace(name, buf_slice(text), durability);
+    text->len = len;
     return error;
 }
 
@@ -4323,7 +4314,7 @@ static void peer_maintain_links(unsigned slot) {
 static void link_attach(struct conn *link) {
     struct remote *remote = &link->remote;
 
-    remote->slot = view_find_incarnation(node->view, remote->incarnation);
+    remote->slot = view_find_incarnation(remote->incarnation);
     if (remote->slot != NO_SLOT && remote->link_kind == LINK_DATA &&
         !link->is_dead)
         node->peers[remote->slot].links[LINK_DATA] = link;
@@ -4334,8 +4325,7 @@ static void link_attach(struct conn *link) {
  * is not a member, the note goes to an unused entry of node->peers. */
 static void link_note_mismatch(const struct message *message,
                                const char *mismatch) {
-    unsigned slot =
-        view_find_incarnation(node->view, message->hello.from_incarnation);
+    unsigned slot = view_find_incarnation(message->hello.from_incarnation);
 
     node->peers[slot].mismatch = mismatch;
 
@@ -6221,18 +6211,6 @@ static void plan_first_view(struct view *next) {
             .epoch = next->number, .count = 1, .slots = {0}};
 }
 
-static void NORETURN exit_duplicate_member(const struct member *other) {
-    if (other->directory_id == node->self.directory_id)
-        exit_with(EXIT_FAILURE,
-                  "node %s at %s:%u is already running with a copy of this "
-                  "directory; use an empty -dataPath",
-                  other->name, other->host, other->port);
-    exit_with(
-        EXIT_FAILURE,
-        "a node named %s is already running at %s:%u; choose another -name",
-        other->name, other->host, other->port);
-}
-
 /* Tell the operator why this node cannot join yet. */
 static void plan_note_obstacle(const char *obstacle) {
     if (obstacle != node->planner.join_obstacle)
@@ -6278,7 +6256,7 @@ static void plan_own_entry(struct view *next, unsigned slot) {
  * decommission it. In both cases, that member must be unreachable. Exit if it
  * replies, and return false while we have to wait. */
 static bool plan_join(struct view *next) {
-    unsigned my_slot = view_find_directory(next, node->self.directory_id);
+    unsigned my_slot = view_find_directory(node->self.directory_id);
 
     for (unsigned slot = 0; slot < NODES_MAX; slot++) {
         struct member *member = &next->members[slot];
@@ -6292,7 +6270,12 @@ static bool plan_join(struct view *next) {
             bool has_replied = node->peers[slot].view_number != 0;
 
             if (has_replied)
-                exit_duplicate_member(member);
+                exit_with(EXIT_FAILURE,
+                          "a node named %s is already running at %s:%u%s",
+                          member->name, member->host, member->port,
+                          slot == my_slot ? " with a copy of this directory; "
+                                            "use an empty -dataPath"
+                                          : "; choose another -name");
             return false;
         }
         if (slot == my_slot)
@@ -6302,7 +6285,7 @@ static bool plan_join(struct view *next) {
         member->status = MEMBER_LEAVING;
     }
     if (my_slot == NO_SLOT)
-        my_slot = view_find_directory(next, 0); /* A free slot. */
+        my_slot = view_find_directory(0); /* A free slot. */
     if (my_slot == NO_SLOT)
         exit_with(EXIT_FAILURE,
                   "the cluster already has the maximum of %d nodes; "
@@ -6503,7 +6486,7 @@ static void view_apply_members(const struct view *old) {
             link_attach(conn);
     }
     if (old == NULL || !view_has_same_members(old, view)) {
-        ring_compute(&node->ring, view);
+        ring_compute(&node->ring);
         node->planner.members_changed_at = node->now;
     }
 }
@@ -6594,7 +6577,7 @@ static void view_adopt(struct view *view) {
     }
     node->view = view;
 
-    node->my_slot = view_find_incarnation(view, node->self.incarnation);
+    node->my_slot = view_find_incarnation(node->self.incarnation);
     if (!was_member) {
         node->member_since = node->now;
         node->loop.next_housekeeping_at = 0; /* This wakes waiting clients. */
@@ -7439,7 +7422,7 @@ static void plan_forced_view(struct view *next) {
  * external etcd is not ours to replace, so we overwrite its view instead. */
 static enum error etcd_force_restart(struct etcd *etcd) {
     struct view *next = &node->planner.proposal;
-    unsigned slot = view_find_directory(node->view, node->self.directory_id);
+    unsigned slot = view_find_directory(node->self.directory_id);
 
     if (!etcd->is_down)
         return ERR_ETCD_WORKS;
@@ -9964,13 +9947,13 @@ static const struct flag {
      "port for other nodes, up to 65535; 0 picks a free one"},
     {"dataPath", FLAG_TEXT, FIELD(data_path), 0, "data", "data directory"},
     {"initialCluster", FLAG_TEXT, FIELD(initial_cluster), 0, NULL,
-     "NAME=URL,...: the founding nodes and their etcd peer URLs"},
+     "NAME=http://HOST:PORT,...: the founders and their etcd peer URLs"},
     {"join", FLAG_TEXT, FIELD(join), 0, NULL,
      "http://HOST:PORT of any running node: join its cluster"},
     {"add", FLAG_SWITCH, FIELD(add), 0, "false",
      "join the nodes in -initialCluster instead of founding"},
     {"etcd", FLAG_TEXT, FIELD(etcd), 0, NULL,
-     "URL,...: use this external etcd instead of a sidecar"},
+     "http://HOST:PORT,...: use this external etcd"},
     {"replicas", FLAG_NUMBER, FIELD(replicas), RING_REPLICAS_MAX, NULL,
      "copies of each key in a new cluster, 1 to 7; default: 3"},
     {"partitions", FLAG_POWER_OF_TWO, FIELD(partitions), RING_PARTITIONS_MAX,
@@ -9979,7 +9962,7 @@ static const struct flag {
     {"zone", FLAG_WORD, FIELD(zone), HOST_MAX, NULL,
      "failure domain, in letters, digits and .:-_; default: -host"},
     {"sync", FLAG_TEXT, FIELD(sync), 0, "second",
-     "when to sync writes to disk: always, or every second"},
+     "when to sync writes to disk: always or second"},
     {"maxValue", FLAG_NUMBER, FIELD(max_value), VALUE_MAX, "8G",
      "largest value, from 1 byte to 8G; K, M or G may follow"},
     {"secretFile", FLAG_TEXT, FIELD(secret_file), 0, NULL,
@@ -10076,6 +10059,14 @@ static const struct flag *flag_find(const char *argument) {
     exit_with(EXIT_NO_RESTART, "unknown option %s (see -help)", argument);
 }
 
+static void NORETURN exit_invalid_value(const char *argument,
+                                        const char *value) {
+    const struct flag *flag = flag_find(argument);
+
+    exit_with(EXIT_NO_RESTART, "invalid value \"%s\" for -%s (%s)", value,
+              flag->name, flag->help);
+}
+
 /* Parse a NULL-terminated list of arguments. Exit if it is invalid. */
 static void flags_parse(struct flags *flags, char **arguments) {
     for (size_t i = 0; i < ARRAY_LENGTH(flag_table); i++)
@@ -10099,8 +10090,7 @@ static void flags_parse(struct flags *flags, char **arguments) {
             exit_with(EXIT_NO_RESTART, "-%s needs a value (see -help)",
                       flag->name);
         if (!flag_set(flags, flag, value))
-            exit_with(EXIT_NO_RESTART, "invalid value \"%s\" for -%s (%s)",
-                      value, flag->name, flag->help);
+            exit_invalid_value(argument, value);
     }
 }
 
@@ -10140,12 +10130,6 @@ static void exit_if_hidden_from(const struct endpoint *other) {
         exit_unreachable_host(flags);
 }
 
-static void NORETURN exit_bad_urls(const char *flag_name, const char *value,
-                                   const char *expected) {
-    exit_with(EXIT_NO_RESTART, "invalid value \"%s\" for -%s; expected %s",
-              value, flag_name, expected);
-}
-
 /* Make the founders' sidecars our etcd servers, and find our own entry. */
 static void flags_parse_initial_cluster(const struct flags *flags) {
     struct slice list = slice_of(flags->initial_cluster), url, name;
@@ -10156,8 +10140,7 @@ static void flags_parse_initial_cluster(const struct flags *flags) {
         if (slice_split(&url, '=', &name))
             server = etcd_add_url(&node->etcd, url);
         if (server == NULL)
-            exit_bad_urls("initialCluster", flags->initial_cluster,
-                          "NAME=http://HOST:PORT,...");
+            exit_invalid_value("-initialCluster", flags->initial_cluster);
         exit_if_hidden_from(&server->endpoint);
         server->endpoint.port--; /* The client port precedes the peer port. */
         if (!slice_equals(name, flags->name))
@@ -10188,13 +10171,13 @@ static void flags_apply_cluster(const struct flags *flags) {
     if (flags->join != NULL) {
         given_count++;
         if (!url_parse(flags->join, &etcd->join_node.endpoint))
-            exit_bad_urls("join", flags->join, "http://HOST:PORT");
+            exit_invalid_value("-join", flags->join);
         exit_if_hidden_from(&etcd->join_node.endpoint);
     }
     if (flags->etcd != NULL) {
         given_count++;
         if (!etcd_set_urls(etcd, slice_of(flags->etcd)))
-            exit_bad_urls("etcd", flags->etcd, "http://HOST:PORT,...");
+            exit_invalid_value("-etcd", flags->etcd);
     }
     if (given_count > 1)
         exit_with(EXIT_NO_RESTART, "-initialCluster, -join and -etcd cannot be "
@@ -10208,15 +10191,14 @@ static void flags_apply_cluster(const struct flags *flags) {
  * they could not be sent in an HTTP header. */
 static void secret_load(const char *path) {
     struct buf text = {0};
-    char *secret = node->secret;
 
     file_read(path, &text);
-    snprintf(secret, sizeof node->secret, "%s", buf_string(&text));
+    sscanf(buf_string(&text), "%255[^\r\n]", node->secret);
     buf_free(&text);
-    size_t len = strcspn(secret, "\r\n");
-    while (len > 0 && isblank((unsigned char)secret[len - 1]))
-        len--;
-    secret[len] = '\0';
+
+    size_t len = strlen(node->secret);
+    while (len > 0 && isblank((unsigned char)node->secret[len - 1]))
+        node->secret[--len] = '\0';
 
     /* A line that fills the buffer may have been longer. */
     if (len == 0 || len == sizeof node->secret - 1)
@@ -10243,9 +10225,7 @@ static void flags_apply(struct flags *flags) {
 
     node->sync_always = strcmp(flags->sync, "always") == 0;
     if (!node->sync_always && strcmp(flags->sync, "second") != 0)
-        exit_with(EXIT_NO_RESTART,
-                  "invalid value \"%s\" for -sync; expected always or second",
-                  flags->sync);
+        exit_invalid_value("-sync", flags->sync);
     if (host_is_wildcard(flags->host))
         exit_unreachable_host(flags);
     if (flags->listen == NULL)
@@ -10286,18 +10266,14 @@ static void flags_apply(struct flags *flags) {
 
 /* ---- Opening the directory. */
 
-/* Parse the text that identity_save() wrote, and store the cluster's settings
- * and our directory id. Return IDENTITY_NONE if the text is malformed. */
-static enum identity_state identity_parse(const char *text, unsigned *format) {
-    int len = cluster_parse(text, format, &node->cluster);
-    char word[8] = "";
-
-    sscanf(text + len, "%" SCNx64 " %7s", &node->self.directory_id, word);
-    for (enum identity_state state = IDENTITY_NEW; state <= IDENTITY_JOINED;
-         state++)
-        if (strcmp(word, identity_words[state]) == 0)
-            return state;
-    return IDENTITY_NONE;
+/* Parse the text that identity_save() wrote into our identity. If the text is
+ * empty, that stays IDENTITY_NONE. */
+static void identity_parse(const char *text, unsigned *format) {
+    text += cluster_parse(text, format, &node->cluster);
+    node->self.directory_id = strtoull(text, NULL, 16);
+    for (unsigned state = IDENTITY_NEW; state <= IDENTITY_JOINED; state++)
+        if (strstr(text, identity_words[state]) != NULL)
+            node->identity = state;
 }
 
 /* Choose the settings of the cluster that we might create. If we join an
@@ -10322,7 +10298,7 @@ static unsigned identity_load(void) {
     bool is_intact = state_file_read("node", &text);
     bool is_expected = text.len > 0 || access("view", F_OK) == 0;
 
-    node->identity = identity_parse(buf_string(&text), &format);
+    identity_parse(buf_string(&text), &format);
     buf_free(&text);
     if (format != DISK_FORMAT && format != OLD_DISK_FORMAT)
         exit_other_format("node", format);
