@@ -866,7 +866,6 @@ struct stats {
     uint64_t responses[STATUS_LIMIT]; /* By HTTP status. */
     uint64_t longest_iteration_ms, longest_iteration_at;
     uint64_t next_mismatch_warning_at;
-    unsigned unannounced_resyncs;
 };
 
 struct node {
@@ -4805,22 +4804,6 @@ static void leader_replicate(struct partition *partition, struct slice record) {
     }
 }
 
-/* Append a record that the leader has sent. Return false on failure. */
-static bool follower_store_record(struct partition *partition,
-                                  const struct record *record) {
-    bool is_learner = !partition_is_replica(partition);
-    bool was_empty = partition->log.last_version == 0;
-
-    /* The disk's reserve is for partitions in which we are a replica. */
-    if (is_learner && !disk_has_whole_reserve())
-        return false;
-    if (log_append(&partition->log, record) != 0)
-        return false;
-    if (is_learner && was_empty)
-        node->stats.unannounced_resyncs++;
-    return true;
-}
-
 /* Step 3. Append a record from the leader. We need not check for gaps: the
  * leader sends records in order on one link, starting where the handshake
  * ended. If the record is invalid or cannot be written, we repeat the
@@ -4834,7 +4817,11 @@ static void handle_append(struct partition *partition,
         return; /* It was sent before our latest FETCH arrived. */
     bool is_valid = record_decode(message->body, &record) &&
                     record.version > partition->log.last_version;
-    if (!is_valid || !follower_store_record(partition, &record)) {
+
+    /* The disk's reserve is for partitions in which we are a replica. */
+    bool has_space =
+        partition_is_replica(partition) || disk_has_whole_reserve();
+    if (!is_valid || !has_space || log_append(&partition->log, &record) != 0) {
         follower_restart(follower);
         follower->next_fetch_at = node->now + FETCH_BACKOFF_MS;
     }
@@ -6502,14 +6489,6 @@ static void partition_unassign(struct partition *partition) {
     partition_set_state(partition, PARTITION_UNASSIGNED);
 }
 
-/* Equal epochs normally imply equal replicas. But if an external etcd was
- * restored from a snapshot, two different views can have the same number. */
-static bool replica_set_is_unchanged(const struct replica_set *before,
-                                     const struct replica_set *after) {
-    return before->epoch == after->epoch &&
-           replica_set_equals(before, after->slots, after->count);
-}
-
 /* Bring a partition up to date with its replica set in the current view. */
 static void partition_apply_view(struct partition *partition) {
     const struct replica_set *previous = partition->replicas;
@@ -6521,10 +6500,16 @@ static void partition_apply_view(struct partition *partition) {
     if (node->my_slot == NO_SLOT)
         return;
 
+    /* Equal epochs normally imply equal replicas. But if an external etcd was
+     * restored from a snapshot, two different views can have the same
+     * number. */
+    bool is_same_epoch =
+        previous != NULL &&
+        memcmp(previous, partition->replicas, sizeof *previous) == 0;
+
     /* A learner stays until the epoch ends, even if the ring no longer assigns
      * the partition to it, because commits may be waiting for it (rule 5). */
-    if (partition->state != PARTITION_UNASSIGNED &&
-        replica_set_is_unchanged(previous, partition->replicas))
+    if (partition->state != PARTITION_UNASSIGNED && is_same_epoch)
         return;
     if (partition_is_replica(partition) ||
         ring_assigns(partition->id, node->my_slot))
@@ -6547,14 +6532,6 @@ static void membership_save(const struct view *old) {
         identity_save(state);
 }
 
-/* Return true if `view` should replace the current view. */
-static bool view_is_newer(const struct view *view) {
-    if (node->view == NULL)
-        return true;
-    return view->number > node->view->number &&
-           cluster_equals(&view->cluster, &node->cluster);
-}
-
 /* Switch to a view that etcd has accepted, unless it is NULL or outdated. This
  * takes ownership of the view. Exit if the view leaves no place for this
  * node. */
@@ -6562,7 +6539,10 @@ static void view_adopt(struct view *view) {
     struct view *old = node->view;
     bool was_member = node->my_slot != NO_SLOT;
 
-    if (view == NULL || !view_is_newer(view)) {
+    if (view == NULL)
+        return;
+    if (old != NULL && (view->number <= old->number ||
+                        !cluster_equals(&view->cluster, &old->cluster))) {
         view_free(view);
         return;
     }
@@ -10781,31 +10761,6 @@ static void node_start(char **argv) {
 
 /* ---- Input. */
 
-/* Handle a message that is only accepted from a member of the view. */
-static void handle_member_message(struct conn *link,
-                                  const struct message *message) {
-    switch (message->type) {
-    case MESSAGE_HEARTBEAT_REPLY:
-        handle_heartbeat_reply(link, message);
-        break;
-    case MESSAGE_FETCH:
-        handle_fetch(link, message);
-        break;
-    case MESSAGE_ACK:
-        handle_ack(link, message);
-        break;
-    case MESSAGE_REQUEST:
-        handle_request(link, message);
-        break;
-    case MESSAGE_RESULT:
-        handle_result(link, message);
-        break;
-    default:
-        handle_leader_message(link, message);
-        break;
-    }
-}
-
 /* Handle a message from another node. Return false if the link must be
  * closed. */
 static bool handle_message(struct conn *link, const struct message *message) {
@@ -10836,7 +10791,27 @@ static bool handle_message(struct conn *link, const struct message *message) {
     if (link->remote.slot == NO_SLOT ||
         message->partition_id >= node->partition_count)
         return false;
-    handle_member_message(link, message);
+    switch (message->type) {
+    case MESSAGE_HEARTBEAT_REPLY:
+        handle_heartbeat_reply(link, message);
+        break;
+    case MESSAGE_FETCH:
+        handle_fetch(link, message);
+        break;
+    case MESSAGE_ACK:
+        handle_ack(link, message);
+        break;
+    case MESSAGE_REQUEST:
+        handle_request(link, message);
+        break;
+    case MESSAGE_RESULT:
+        handle_result(link, message);
+        break;
+    default:
+        handle_leader_message(link, message);
+        break;
+    }
+
     return true;
 }
 
@@ -11204,13 +11179,6 @@ static void loop_housekeeping(struct loop *loop) {
             node->peers[slot].endpoint.address_len = 0;
     if (node->recovery.is_startup_done)
         logs_start_syncs();
-
-    /* A new node copies hundreds of logs, so we count them in a single line. */
-    if (node->stats.unannounced_resyncs > 0)
-        server_log("info",
-                   "started a full resync from the leader: partitions=%u",
-                   node->stats.unannounced_resyncs);
-    node->stats.unannounced_resyncs = 0;
 }
 
 static void peers_tick(void) {

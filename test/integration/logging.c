@@ -83,15 +83,6 @@ test_failure_eviction_return_and_promotion_are_logged(void **state) {
     check(!has_logged(NODE3, "full resync"), "node3 logged a full resync");
 }
 
-static void test_full_resync_of_an_empty_disk_is_logged(void **state) {
-    (void)state;
-    node_kill(NODE3);
-    node_erase_data(NODE3);
-    node_start(NODE3);
-    wait_for_log(NODE3,
-                 "info started a full resync from the leader: partitions=1");
-}
-
 /* A node must truncate records that the cluster has moved on without. Those are
  * usually writes that were in flight when it failed, but such a moment is hard
  * to hit. Instead, we take records away from the other two nodes. Those
@@ -143,7 +134,7 @@ static void test_partition_states_are_logged_only_with_debug(void **state) {
 int main(void) {
     const struct CMUnitTest tests[] = {
         logging_test(test_failure_eviction_return_and_promotion_are_logged),
-        logging_test(test_full_resync_of_an_empty_disk_is_logged),
+
         logging_test(test_truncation_is_logged),
         logging_test(test_partition_states_are_logged_only_with_debug),
     };
