@@ -855,7 +855,7 @@ struct loop {
     bool is_partition_scheduled[RING_PARTITIONS_MAX];
 
     bool has_more_work;   /* The next poll() must not block. */
-    bool wants_fast_tick; /* Something is waiting for the next tick. */
+    bool wants_fast_tick; /* Something is waiting, and needs a retry soon. */
     uint64_t last_tick_at, next_heartbeat_at, next_housekeeping_at;
 
     uint64_t stopping_since;  /* 0 unless we are shutting down. */
@@ -4199,8 +4199,8 @@ static void peer_exchange_views(struct conn *link, uint64_t peer_view_number) {
 }
 
 /* Send a heartbeat on every link. On a data link, this shows whether the link
- * still works. We use inbound links too, because behind a firewall they may be
- * the only links that we have. */
+ * still works. We use a peer's heartbeat link only if ours is not connected,
+ * which can be the case behind a firewall. */
 static void heartbeats_send(void) {
     for (unsigned i = 0; i < node->loop.conn_count; i++) {
         struct conn *conn = node->loop.conns[i];
@@ -4208,6 +4208,11 @@ static void heartbeats_send(void) {
 
         if (conn->remote.slot == NO_SLOT ||
             conn_unsent_bytes(conn) >= OUTPUT_MAX)
+            continue;
+        const struct conn *own =
+            node->peers[conn->remote.slot].links[LINK_HEARTBEAT];
+        if (conn->remote.link_kind == LINK_HEARTBEAT && own != NULL &&
+            own != conn && own->is_established)
             continue;
         message.heartbeat.sent_at = now_ms();
         message.heartbeat.view_number = node->view->number;
@@ -10709,7 +10714,7 @@ static void node_start(char **argv) {
  *
  *   1. Wait in poll().
  *   2. Read from the sockets, and handle the messages from other nodes.
- *   3. If a tick is due, run the timers. Ticks are normally 20 ms apart.
+ *   3. If a tick is due, run the timers. Ticks are 20 ms apart.
  *   4. Advance recovery, the scheduled partitions and compaction.
  *   5. Advance the queued requests.
  *   6. Advance the clients, send all output, and free dead connections.
@@ -11224,10 +11229,20 @@ static void node_announce_ready(void) {
     print_line("ready ", "http://%s:%u", node->self.host, node->self.port);
 }
 
+/* Do the work that is due every HEARTBEAT_MS, and after each new view. */
+static void loop_heartbeat(struct loop *loop) {
+    loop->next_heartbeat_at = node->now + HEARTBEAT_MS;
+    peers_tick(); /* A new member's links get their first heartbeat at once. */
+    disk_check_space();
+    compaction_start_next(&node->compaction);
+    report_refresh();
+    heartbeats_send();
+    learners_repeat_acks();
+}
+
 /* Step 3. */
 static void loop_tick(struct loop *loop) {
     loop->last_tick_at = node->now;
-    loop->wants_fast_tick = false;
     if (node->now >= loop->next_housekeeping_at)
         loop_housekeeping(loop);
     clients_limit_memory(loop);
@@ -11248,14 +11263,7 @@ static void loop_tick(struct loop *loop) {
     if (node->view == NULL)
         return;
     peers_tick();
-    if (node->now >= loop->next_heartbeat_at) {
-        loop->next_heartbeat_at = node->now + HEARTBEAT_MS;
-        disk_check_space();
-        compaction_start_next(&node->compaction);
-        report_refresh();
-        heartbeats_send();
-        learners_repeat_acks();
-    }
+
     partitions_tick();
     node_announce_ready();
 }
@@ -11281,9 +11289,8 @@ static void stats_record_iteration(struct stats *stats, uint64_t duration_ms) {
 }
 
 static void loop_iterate(struct loop *loop) {
-    bool is_hurried = loop->wants_fast_tick || node->my_slot == NO_SLOT;
-    int tick_ms = is_hurried ? FAST_TICK_MS : TICK_MS;
-    int ready_count = loop_poll(loop, loop->has_more_work ? 0 : tick_ms);
+    int timeout_ms = loop->wants_fast_tick ? FAST_TICK_MS : TICK_MS;
+    int ready_count = loop_poll(loop, loop->has_more_work ? 0 : timeout_ms);
     uint64_t elapsed_ms = now_ms() - node->now;
 
     node->now += elapsed_ms;
@@ -11295,8 +11302,17 @@ static void loop_iterate(struct loop *loop) {
      * heartbeat reply is waiting in our socket. */
     if (ready_count > 0)
         loop_read(loop);
-    if (node->now >= loop->last_tick_at + (uint64_t)tick_ms)
+    if (node->now >= loop->last_tick_at + TICK_MS)
         loop_tick(loop);
+    if (node->view != NULL && node->now >= loop->next_heartbeat_at &&
+        node->recovery.is_startup_done)
+        loop_heartbeat(loop);
+
+    /* A fast tick only steps the partitions and the requests again. */
+    if (loop->wants_fast_tick && elapsed_ms > 0) {
+        loop->wants_fast_tick = false;
+        memset(loop->is_partition_scheduled, true, node->partition_count);
+    }
 
     if (node->recovery.is_needed)
         recovery_step();
