@@ -10287,12 +10287,13 @@ static unsigned identity_load(void) {
     buf_free(&text);
     if (format != DISK_FORMAT && format != OLD_DISK_FORMAT)
         exit_other_format("node", format);
-    if (!is_intact && is_expected)
-        exit_with(EXIT_FAILURE,
-                  "%s/node is missing or corrupt; restore it from a backup",
-                  node->flags.data_path);
-    if (node->identity == IDENTITY_NONE)
+    if (!is_intact || node->identity == IDENTITY_NONE) {
+        if (is_expected)
+            exit_with(EXIT_FAILURE,
+                      "%s/node is missing or corrupt; restore it from a backup",
+                      node->flags.data_path);
         node->self.directory_id = random_id();
+    }
     if (!node_has_logs())
         cluster_generate(&node->cluster, &node->flags);
     return format;

@@ -80,8 +80,8 @@ static void test_unknown_identity_state_is_rejected(void **state) {
     node = &local_node;
     buf_printf(&text, "estoraje 2 1 2 3 3 1 a unknown\n");
     buf_printf(&text, "%" PRIx64 "\n", checksum(text.data, text.len, 0));
-    assert_int_equal(identity_parse((const char *)text.data, &format),
-                     IDENTITY_NONE);
+    identity_parse((const char *)text.data, &format);
+    assert_int_equal(node->identity, IDENTITY_NONE);
     buf_free(&text);
 }
 
