@@ -126,7 +126,8 @@
 #define MESSAGE_TEXT_MAX 400         /* An error message, including its NUL. */
 #define DETAIL_TEXT_MAX  350         /* The variable part of that message. */
 #define STATUS_LIMIT     600         /* Every HTTP status is lower than this. */
-#define READ_SIZE        (64 * KIB)  /* One read from a socket or a log. */
+#define READ_SIZE        (64 * KIB)  /* One read from a log. */
+#define RECEIVE_SIZE     (256 * KIB) /* One read from a socket. */
 #define OUTPUT_MAX       (256 * KIB) /* The threshold for backpressure. */
 
 /* The simulation defines smaller values for these. */
@@ -921,7 +922,7 @@ struct node {
     /* These buffers are reused to save allocations. */
     struct buf read_buffer;  /* See "Scans" in "Log storage". */
     struct buf write_buffer; /* For the record of a client's write. */
-    uint8_t receive_buffer[READ_SIZE];
+    uint8_t receive_buffer[RECEIVE_SIZE];
 
     char http_date[32]; /* The Date header, updated once a second. */
 };
@@ -3162,8 +3163,6 @@ static bool http_parse_range(struct slice header, uint64_t size,
  * it at the end of the iteration, when no handler can still be using it.
  */
 
-#define BULK_RECEIVE_SIZE CHUNK_SIZE
-
 /* This is defined in "Heartbeats and leases". */
 static void peer_handle_closed_port(unsigned slot);
 
@@ -3235,17 +3234,10 @@ static struct conn *conn_create(int fd, enum conn_kind kind) {
 }
 
 /* Append the available input, if any, to conn->in. Return 0, or EOF if the
- * other side has finished sending, or an errno. */
+ * other side has finished sending, or an errno. We read into a shared buffer,
+ * so that a connection's own buffer is only as large as its input. */
 static int conn_receive(struct conn *conn) {
-    /* Most requests are small, so we read into a shared buffer and copy what
-     * has arrived. Only a large message is read straight into its own
-     * buffer. */
-    size_t pending = buf_pending(&conn->in);
-    bool is_bulk = pending >= READ_SIZE;
-    size_t size = is_bulk ? BULK_RECEIVE_SIZE : READ_SIZE;
-    uint8_t *space =
-        is_bulk ? buf_reserve(&conn->in, size) : node->receive_buffer;
-    ssize_t received = recv(conn->fd, space, size, 0);
+    ssize_t received = recv(conn->fd, node->receive_buffer, RECEIVE_SIZE, 0);
 
     if (received == 0)
         return EOF;
@@ -3254,15 +3246,11 @@ static int conn_receive(struct conn *conn) {
 
     conn->last_io_at = node->now;
     conn->last_received_runtime = node->runtime;
-    if (is_bulk) {
-        conn->in.len += (size_t)received;
-        return 0;
-    }
-    if (pending == 0) {
+    if (buf_pending(&conn->in) == 0) {
         conn->input_awaited_since = node->now;
         buf_shrink(&conn->in);
     }
-    buf_add(&conn->in, space, (size_t)received);
+    buf_add(&conn->in, node->receive_buffer, (size_t)received);
     return 0;
 }
 
