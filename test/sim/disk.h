@@ -9,7 +9,7 @@
 #define DISK_PAGE_SIZE  4096
 #define DISK_FILE_SIZE  (32 * DISK_PAGE_SIZE)
 #define DISK_NAME_SIZE  16
-#define DISK_MAX_NAMES  32
+#define DISK_MAX_NAMES  64
 #define DISK_MAX_INODES 500
 #define NO_INODE        0
 
@@ -99,6 +99,14 @@ static int sim_disk_new_inode(struct sim_disk *disk) {
     disk->inodes[number].size = 0;
     disk->inodes[number].durable_size = 0;
     return number;
+}
+
+/* Create an empty file, unless the name exists already. */
+static void sim_disk_create(struct sim_disk *disk, const char *name) {
+    int *entry = sim_disk_entry(disk, name);
+
+    if (*entry == NO_INODE)
+        *entry = sim_disk_new_inode(disk);
 }
 
 static bool sim_disk_is_empty(const struct sim_disk *disk) {

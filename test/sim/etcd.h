@@ -4,17 +4,42 @@
  * The server keeps one key in etcd, the view, and sends one kind of request: a
  * transaction that optionally replaces the value if it is the expected one, and
  * then returns the current value.
+ *
+ * Each generation of etcd is therefore one register. An external etcd is
+ * generation 0. sidecar.h decides when the other generations can answer.
  */
 
 /* A run that changes the view this often is assumed to be in a livelock. */
 #define ETCD_MAX_REVISIONS 200
 
+#define ETCD_MAX_GENERATIONS 32
+#define ETCD_VALUE_SIZE      8192
+
+struct etcd_register {
+    uint64_t generation;
+    char value[ETCD_VALUE_SIZE]; /* The view in base64. */
+};
+
 static struct {
-    char value[8192];     /* The view in base64. */
-    uint64_t revision;    /* The number of times that the value was written. */
-    uint64_t view_number; /* The number of the view in `value`. */
+    uint64_t revision;    /* The number of writes, in all generations. */
+    uint64_t view_number; /* The highest number of any stored view. */
     char response[8400];
+    unsigned register_count;
+    struct etcd_register registers[ETCD_MAX_GENERATIONS];
 } sim_etcd;
+
+/* Return the register of a generation. A new register is empty. */
+static struct etcd_register *sim_etcd_register(uint64_t generation) {
+    for (unsigned i = 0; i < sim_etcd.register_count; i++) {
+        if (sim_etcd.registers[i].generation == generation)
+            return &sim_etcd.registers[i];
+    }
+    sim_require(sim_etcd.register_count < ETCD_MAX_GENERATIONS,
+                "too many generations");
+    struct etcd_register *etcd = &sim_etcd.registers[sim_etcd.register_count++];
+    etcd->generation = generation;
+    return etcd;
+}
 
 /* Return the text that follows `prefix` in `text`, or NULL if it is missing. */
 static const char *text_after(const char *text, const char *prefix) {
@@ -45,36 +70,40 @@ static void sim_etcd_decode(const char *encoded, char *text) {
 static uint64_t check_stored_view(const char *text);
 
 /* Store a value, which ends at the next quotation mark. */
-static void sim_etcd_store(const char *value) {
-    char text[sizeof sim_etcd.value];
+static void sim_etcd_store(struct etcd_register *etcd, const char *value) {
+    char text[ETCD_VALUE_SIZE];
 
-    snprintf(sim_etcd.value, sizeof sim_etcd.value, "%.*s",
-             (int)strcspn(value, "\""), value);
+    snprintf(etcd->value, sizeof etcd->value, "%.*s", (int)strcspn(value, "\""),
+             value);
     sim_etcd.revision++;
-    sim_etcd_decode(sim_etcd.value, text);
-    sim_etcd.view_number = check_stored_view(text);
+    sim_etcd_decode(etcd->value, text);
+    uint64_t number = check_stored_view(text);
+    trace("etcd generation %" PRIu64 " stores view %" PRIu64, etcd->generation,
+          number);
+    if (number > sim_etcd.view_number)
+        sim_etcd.view_number = number;
 }
 
 /* Execute a transaction and leave the HTTP response in sim_etcd.response.
  * Return true if the view changed. */
-static bool sim_etcd_execute(const char *request) {
+static bool sim_etcd_execute(struct etcd_register *etcd, const char *request) {
     const char *expected = text_after(request, "\"VALUE\",\"value\":\"");
     const char *value =
         text_after(text_after(request, "request_put"), "\"value\":\"");
-    size_t len = strlen(sim_etcd.value);
+    size_t len = strlen(etcd->value);
     bool is_update = expected == NULL
                          ? len == 0
                          : len > 0 &&
-                               strncmp(expected, sim_etcd.value, len) == 0 &&
+                               strncmp(expected, etcd->value, len) == 0 &&
                                expected[len] == '"';
 
     if (is_update)
-        sim_etcd_store(value);
+        sim_etcd_store(etcd, value);
     if (sim_etcd.revision == ETCD_MAX_REVISIONS)
         run_fail("the view has changed %d times", ETCD_MAX_REVISIONS);
 
     /* The server only searches for this field, so the rest is omitted. */
     snprintf(sim_etcd.response, sizeof sim_etcd.response,
-             "HTTP/1.0 200 OK\r\n\r\n{[{\"value\":\"%s\"}]}", sim_etcd.value);
+             "HTTP/1.0 200 OK\r\n\r\n{[{\"value\":\"%s\"}]}", etcd->value);
     return is_update;
 }

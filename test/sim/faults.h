@@ -13,7 +13,7 @@ enum fault_kind {
     FAULT_BLOCK_ROUTES,
     FAULT_BREAK_CONNECTIONS,
     FAULT_SLOW_LEARNER,
-    FAULT_ETCD_OUTAGE,
+    FAULT_ETCD,
     FAULT_FULL_DISK,
     FAULT_STALLED_DISK,
     FAULT_SYNC_ERROR,
@@ -46,6 +46,13 @@ static bool host_is_unreliable(const struct host *host) {
 static bool host_is_redundant(const struct host *host, unsigned survivors) {
     return host_is_running(host) && cluster_has_converged() &&
            server_replica_count(host) > survivors;
+}
+
+/* Return true if etcd would survive the loss of any one disk. A copy of the
+ * disk of etcd's only member could also fork the view, which is a known
+ * limit. */
+static bool etcd_is_redundant(const struct host *host) {
+    return !sim.has_sidecars || host_is_redundant(host, 2);
 }
 
 /* Interrupt a process at one of its next system calls, unless it is not running
@@ -143,11 +150,6 @@ static void fault_break_connections(const struct fault *fault) {
     }
 }
 
-static void fault_etcd_outage(const struct fault *fault) {
-    trace("fault: etcd is unreachable for %.3f s", fault_seconds(fault));
-    network_isolate(ETCD_MACHINE, fault->until);
-}
-
 /* ---- Disks. */
 
 static void fault_full_disk(const struct fault *fault) {
@@ -178,6 +180,8 @@ static void fault_take_backup(const struct fault *fault) {
 
     if (!sim_disk_is_empty(&host->backup) || sim_disk_is_empty(&host->disk))
         return;
+    if (!etcd_is_redundant(host))
+        return;
     trace("the operator backs up the disk of %s", host->name);
     sim_disk_copy(&host->backup, &host->disk);
 }
@@ -195,7 +199,8 @@ static bool any_node_is_proposing_view(void) {
 static void fault_replace_disk(const struct fault *fault) {
     struct host *host = fault->host;
 
-    if (!host_is_unreliable(host) || !host_is_redundant(host, 1))
+    if (!host_is_unreliable(host) || !host_is_redundant(host, 1) ||
+        !etcd_is_redundant(host))
         return;
 
     /* Killing all nodes is safe only if two complete replicas remain, so no
@@ -243,31 +248,45 @@ static void fault_corrupt_log(const struct fault *fault) {
 
 /* ---- Membership. */
 
-/* Ask the other node to decommission this one. The response is ignored. */
-static void fault_decommission(const struct fault *fault) {
-    unsigned running_count = 0;
+/* Send a DELETE request to a node, and ignore the response. Return false if the
+ * node is not listening. */
+static bool operator_delete(const struct host *host, const char *path) {
     char request[100];
+    int fd = workload_connect(host);
+
+    if (fd < 0)
+        return false;
+    trace("the operator sends DELETE %s to %s", path, host->name);
+    snprintf(request, sizeof request, "DELETE %s HTTP/1.1\r\nHost: h\r\n\r\n",
+             path);
+    struct handle *handle = handle_from_fd(fd);
+    handle->reader = NULL;
+    packet_send(handle->peer, PACKET_DATA, request, strlen(request));
+    return true;
+}
+
+/* Ask the other node to decommission this one, if at least `survivors` other
+ * nodes are running. */
+static void operator_decommission(const struct fault *fault,
+                                  unsigned survivors) {
+    unsigned running_count = 0;
+    char path[32];
 
     for (unsigned i = 0; i < HOST_COUNT; i++) {
         if (host_is_running(&hosts[i]))
             running_count++;
     }
-    if (running_count <= INITIAL_NODE_COUNT || sim.has_cloned_host ||
+    if (running_count <= survivors || sim.has_cloned_host ||
         !host_is_running(fault->host))
         return;
-    int fd = workload_connect(fault->other);
-    if (fd < 0)
-        return;
+    snprintf(path, sizeof path, "/_nodes/delete/%s", fault->host->name);
+    bool was_sent = operator_delete(fault->other, path);
+    if (was_sent)
+        fault->host->may_be_removed = true;
+}
 
-    trace("the operator asks %s to decommission %s", fault->other->name,
-          fault->host->name);
-    fault->host->may_be_removed = true;
-    snprintf(request, sizeof request,
-             "DELETE /_nodes/delete/%s HTTP/1.1\r\nHost: h\r\n\r\n",
-             fault->host->name);
-    struct handle *handle = handle_from_fd(fd);
-    handle->reader = NULL;
-    packet_send(handle->peer, PACKET_DATA, request, strlen(request));
+static void fault_decommission(const struct fault *fault) {
+    operator_decommission(fault, INITIAL_NODE_COUNT);
 }
 
 static void fault_add_node(const struct fault *fault) {
@@ -278,6 +297,7 @@ static void fault_add_node(const struct fault *fault) {
     trace("the operator adds the node %s", host->name);
     sim_disk_copy(&host->disk, &empty_disk);
     sim_disk_copy(&host->backup, &empty_disk);
+    host_prepare_to_join(host);
     host_actor(host)->wake_at = sim.now;
 }
 
@@ -309,16 +329,65 @@ static void fault_clone_host(const struct fault *fault) {
     struct host *clone = fault->host, *original = fault->other;
 
     if (!host_is_unused(clone) || !host_is_unreliable(original) ||
-        !host_is_redundant(original, 1))
+        !host_is_redundant(original, 1) || !etcd_is_redundant(original))
         return;
     trace("fault: %s starts with a copy of the disk of %s", clone->name,
           original->name);
     sim_disk_copy(&clone->disk, &original->disk);
+    host_prepare_to_join(clone);
     sim.has_cloned_host = true;
     host_actor(clone)->wake_at = sim.now;
 
     /* The original's removal may already have been requested. */
     clone->may_be_removed = true;
+}
+
+/* ---- etcd. */
+
+static void fault_etcd_outage(const struct fault *fault) {
+    trace("fault: etcd is unreachable for %.3f s", fault_seconds(fault));
+    network_isolate(ETCD_MACHINE, fault->until);
+}
+
+static void fault_kill_sidecar(const struct fault *fault) {
+    trace("fault: the sidecar of %s is killed", fault->host->name);
+    sidecar_stop(fault->host);
+}
+
+/* Delete the directory of a running sidecar, which then exits. */
+static void host_lose_etcd_directory(struct host *host) {
+    const char *name = host->process.sidecar.directory;
+
+    trace("fault: %s loses the directory %s", host->name, name);
+    *sim_disk_entry(&host->disk, name) = NO_INODE;
+    sim_disk_sync_directory(&host->disk);
+    sidecar_stop(host);
+}
+
+static void fault_lose_etcd_directory(const struct fault *fault) {
+    if (etcd_is_redundant(fault->host))
+        host_lose_etcd_directory(fault->host);
+}
+
+/* Decommission a member of etcd. If only two nodes remain, etcd shrinks to one
+ * member, and it grows again when a node is added. */
+static void fault_move_etcd(const struct fault *fault) {
+    operator_decommission(fault, INITIAL_NODE_COUNT - 1);
+}
+
+/* Inject one of the faults above. A host without a sidecar gets a new node, if
+ * it has none, so that etcd has somewhere to move. */
+static void fault_etcd(const struct fault *fault) {
+    if (!sim.has_sidecars)
+        fault_etcd_outage(fault);
+    else if (!machine_runs_etcd(fault->host->index))
+        fault_add_node(fault);
+    else if (one_in(3))
+        fault_kill_sidecar(fault);
+    else if (one_in(2))
+        fault_lose_etcd_directory(fault);
+    else
+        fault_move_etcd(fault);
 }
 
 /* ---- The injector. */
@@ -330,7 +399,7 @@ static void (*const fault_functions[FAULT_KIND_COUNT])(const struct fault *) = {
     [FAULT_BLOCK_ROUTES] = fault_block_routes,
     [FAULT_BREAK_CONNECTIONS] = fault_break_connections,
     [FAULT_SLOW_LEARNER] = fault_slow_learner,
-    [FAULT_ETCD_OUTAGE] = fault_etcd_outage,
+    [FAULT_ETCD] = fault_etcd,
     [FAULT_FULL_DISK] = fault_full_disk,
     [FAULT_STALLED_DISK] = fault_stalled_disk,
     [FAULT_SYNC_ERROR] = fault_sync_error,
@@ -353,6 +422,8 @@ static void faults_step(unsigned unused) {
     uint64_t max_duration = one_in(3) ? 4 * SECOND : SECOND / 2;
     fault.until = sim.now + random_between(0, max_duration);
     enum fault_kind kind = random_index(FAULT_KIND_COUNT);
+    if (sim.has_sidecars && one_in(8))
+        kind = FAULT_ETCD;
     sim.actor->wake_at = sim.now + random_between(MS, SECOND / 2);
 
     /* After the loss of a disk, the cluster is not required to survive another

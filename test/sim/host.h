@@ -27,10 +27,20 @@ struct allocation {
     struct allocation **link; /* The pointer that points to this allocation. */
 };
 
+/* The etcd that a node runs as its child process; see sidecar.h. */
+struct sim_sidecar {
+    struct handle *lifeline; /* NULL unless the sidecar is running. */
+    uint64_t listens_at;     /* When the sidecar has finished starting. */
+    uint64_t generation;
+    unsigned member_count;
+    char directory[DISK_NAME_SIZE];
+};
+
 /* The state that is reset when the process ends. */
 struct sim_process {
     struct node *node; /* NULL until the server has started. */
     struct allocation *allocations;
+    struct sim_sidecar sidecar;
     uint64_t busy_until;    /* The end of its latest step. */
     uint64_t polling_since; /* 0 unless it is blocked in poll(). */
     uint64_t job_done_at;   /* 0 unless a worker thread is running a job. */
@@ -52,7 +62,7 @@ struct sim_process {
 struct host {
     unsigned index;
     char name[4];
-    char command_line[200], *argv[16];
+    char command_line[300], *argv[16];
     uint64_t clock_offset; /* The monotonic clocks of the hosts differ. */
 
     struct sim_process process;

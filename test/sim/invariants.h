@@ -79,6 +79,17 @@ static uint64_t check_stored_view(const char *text) {
     return number;
 }
 
+/* Rule 4 in the chapter "etcd". A majority of a generation's members has empty
+ * directories only before the generation's first write. Generation 0 is exempt,
+ * because founders with empty disks cannot know that it has existed. */
+static void check_generation_is_new(const struct etcd_register *etcd) {
+    if (invariants_are_enabled && etcd->generation != 0 &&
+        etcd->value[0] != '\0')
+        run_fail("invariant violated: etcd generation %" PRIu64
+                 " has forgotten its view",
+                 etcd->generation);
+}
+
 /* Check the view of the running node, if the node has adopted a new one. */
 static void check_adopted_view(struct host *host) {
     const struct view *view = node->view;
@@ -402,6 +413,21 @@ static const char *partition_divergence(const struct node *n, unsigned id) {
     return NULL;
 }
 
+static const char *etcd_divergence(const struct node *n) {
+    unsigned wanted_count = n->ring.replica_count >= 3 ? 3 : 1;
+
+    if (n->view->generation == 0)
+        return "the founders' etcd has not been replaced";
+    if (n->view->number == n->view->generation)
+        return "the view is a seal";
+
+    /* etcd stays where it is if every node was asked to leave. */
+    if (n->ring.replica_count > 0 &&
+        generation_healthy_count(n->view->generation) != wanted_count)
+        return "etcd does not have the right number of working members";
+    return NULL;
+}
+
 static const char *host_divergence(const struct host *host) {
     const struct sim_process *process = &host->process;
     const struct node *n = process->node;
@@ -433,7 +459,7 @@ static const char *host_divergence(const struct host *host) {
         if (reason != NULL)
             return reason;
     }
-    return NULL;
+    return sim.has_sidecars ? etcd_divergence(n) : NULL;
 }
 
 static const char *traffic_divergence(void) {
@@ -445,7 +471,7 @@ static const char *traffic_divergence(void) {
         const struct handle *handle = &handles[i];
 
         if (handle->kind == HANDLE_SOCKET && handle->head != NULL &&
-            handle_is_between_hosts(handle) && !handle->is_black_hole)
+            handle_is_link(handle) && !handle->is_black_hole)
             return "a message between nodes is in flight";
     }
     return NULL;

@@ -7,6 +7,42 @@
 
 #define INITIAL_NODE_COUNT 3
 
+/* The ways in which a node can find etcd. */
+#define FLAGS_EXTERNAL "-etcd http://h5:2379"
+#define FLAGS_FOUND \
+    "-initialCluster h0=http://h0:2380,h1=http://h1:2380,h2=http://h2:2380"
+#define FLAGS_ADD  FLAGS_FOUND ",h3=http://h3:2380,h4=http://h4:2380 -add"
+#define FLAGS_JOIN "-join http://cluster:8000"
+_Static_assert(ETCD_MACHINE == 5, "the flags above name every machine");
+
+static void host_set_arguments(struct host *host, const char *etcd_flags) {
+    unsigned argc = 0;
+
+    snprintf(host->command_line, sizeof host->command_line,
+             "estoraje -name %s -host %s %s -partitions %u -sync %s",
+             host->name, host->name, etcd_flags, sim.partition_count,
+             sim.sync_always ? "always" : "second");
+    for (char *word = strtok(host->command_line, " "); word != NULL;
+         word = strtok(NULL, " "))
+        host->argv[argc++] = word;
+    host->argv[argc] = NULL;
+}
+
+/* Give a host the flags with which a new node joins the running cluster. */
+static void host_prepare_to_join(struct host *host) {
+    if (sim.has_sidecars)
+        host_set_arguments(host, one_in(3) ? FLAGS_ADD : FLAGS_JOIN);
+}
+
+/* Return true if a founder other than this host runs a sidecar. */
+static bool other_founder_runs_etcd(const struct host *host) {
+    for (unsigned i = 0; i < INITIAL_NODE_COUNT; i++) {
+        if (i != host->index && machine_runs_etcd(i))
+            return true;
+    }
+    return false;
+}
+
 /* React to a call of exit(), and fail the run unless a fault explains it.
  * Return true if the node should be restarted. */
 static bool host_handle_exit(struct host *host) {
@@ -59,6 +95,10 @@ static void host_replace_disk(struct host *host, const struct sim_disk *disk) {
     /* The backup may hold a node id that has since been removed. */
     if (is_backup)
         host->may_be_removed = true;
+
+    /* A founder can keep its flags only if they still lead to etcd. */
+    if (!other_founder_runs_etcd(host))
+        host_prepare_to_join(host);
 }
 
 /* End the process on a host, and restart it after `downtime`. */
@@ -179,21 +219,8 @@ static void host_step(unsigned index) {
     host_schedule_job(host);
 }
 
-static void host_set_arguments(struct host *host, unsigned partition_count) {
-    unsigned argc = 0;
-
-    snprintf(host->command_line, sizeof host->command_line,
-             "estoraje -name h%u -host h%u -etcd http://h%d:2379 "
-             "-partitions %u -sync %s",
-             host->index, host->index, ETCD_MACHINE, partition_count,
-             sim.sync_always ? "always" : "second");
-    for (char *word = strtok(host->command_line, " "); word != NULL;
-         word = strtok(NULL, " "))
-        host->argv[argc++] = word;
-}
-
 /* Create the hosts with empty disks. The first few start their nodes soon. */
-static void hosts_init(unsigned partition_count) {
+static void hosts_init(void) {
     for (unsigned i = 0; i < HOST_COUNT; i++) {
         struct host *host = &hosts[i];
 
@@ -203,7 +230,8 @@ static void hosts_init(unsigned partition_count) {
         host->index = i;
         host->clock_offset = i * 1000 * SECOND;
         snprintf(host->name, sizeof host->name, "h%u", i);
-        host_set_arguments(host, partition_count);
+        host_set_arguments(host,
+                           sim.has_sidecars ? FLAGS_FOUND : FLAGS_EXTERNAL);
 
         sim.actors[i] = (struct actor){
             .wake_at = NEVER, .step = host_step, .index = i, .machine = i};

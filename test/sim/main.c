@@ -6,13 +6,18 @@
  * nothing but its seed, so every failure can be replayed. A run has five parts:
  *
  *   1. Three nodes start and form a cluster. In some runs, all of them then
- *      lose power, or one of them pauses repeatedly.
+ *      lose power, or one of them pauses repeatedly, or etcd loses its majority
+ *      and the operator recovers it.
  *   2. Clients send requests while faults are injected: nodes crash, pause,
  *      join and leave, connections break or slow down, and disks fill up or
- *      lose data.
+ *      lose data. Sidecars are killed or lose their directories.
  *   3. The faults end. The cluster must converge, and every request must end.
  *   4. Every key is read from every node, and the nodes must agree.
  *   5. The history of all requests must be linearizable.
+ *
+ * In half of the runs, the nodes use an external etcd. In the other half, they
+ * start with -initialCluster, -join or -add and run simulated sidecars, so etcd
+ * moves from generation to generation as the members change.
  *
  * A run also fails as soon as one of the server's assertions fails, or one of
  * the invariants that are checked after every step of a node.
@@ -63,9 +68,10 @@
 /* clang-format off */
 #include "scheduler.h"  /* Time, random numbers and tracing. */
 #include "disk.h"       /* Files that can lose unsynced data. */
-#include "etcd.h"       /* One key with compare-and-swap. */
+#include "etcd.h"       /* Registers with compare-and-swap. */
 #include "network.h"    /* File descriptors and TCP connections. */
 #include "host.h"       /* A machine and its process. */
+#include "sidecar.h"    /* The etcd that a node runs. */
 #include "syscalls.h"   /* System calls, built on all of the above. */
 #include "server.h"     /* estoraje.c itself. */
 #include "clients.h"    /* The workload. */
@@ -91,10 +97,11 @@ static void run_init(uint64_t seed) {
     sim.sync_always = one_in(2);
     sim.may_lose_writes = !sim.sync_always && one_in(4);
     sim.firewalled_host = (unsigned)random_between(0, 3 * HOST_COUNT);
-    unsigned partition_count = 1u << random_between(0, 2);
+    sim.has_sidecars = one_in(2);
+    sim.partition_count = 1u << random_between(0, 2);
     sim.unreliable_host = random_index(HOST_COUNT);
 
-    hosts_init(partition_count);
+    hosts_init();
     workload_init();
     invariants_init();
     faults_init();

@@ -8,12 +8,16 @@
  *
  * etcd has no actor. A connection to etcd is a socket whose peer is the socket
  * itself: the request is executed when it arrives, and the response is queued
- * on the same socket.
+ * on the same socket. The request goes to whichever etcd listens on the remote
+ * machine at the time of its arrival.
  */
 
 #define MAX_HANDLES 512
 #define FIRST_FD    3
 #define MIN_LATENCY 20 /* In microseconds. */
+
+#define PEER_PORT 9000
+#define ETCD_PORT 2379
 
 #define SLOW_LINK_BURST_BYTES 500 /* What one send() accepts on a slow link. */
 
@@ -61,6 +65,7 @@ struct handle {
     struct packet *head, *tail; /* Incoming packets, arrived or not. */
     struct actor *reader;       /* The actor that packets wake up, or NULL. */
     bool is_connecting;
+    bool has_both_ends;   /* It is a pipe, and neither end is closed. */
     bool is_black_hole;   /* Data never arrives, and neither end is told. */
     int pending_error;    /* The errno for the next send() or recv(). */
     bool is_broken;       /* That error has been reported. */
@@ -111,6 +116,15 @@ static bool handle_is_between_hosts(const struct handle *handle) {
     return handle->machine < HOST_COUNT && handle->remote_machine < HOST_COUNT;
 }
 
+/* Return true if a socket is a connection to a node's peer port. */
+static bool handle_is_link(const struct handle *handle) {
+    return ntohs(handle->address.sin_port) == PEER_PORT;
+}
+
+static bool handle_is_etcd_call(const struct handle *handle) {
+    return ntohs(handle->address.sin_port) == ETCD_PORT;
+}
+
 /* ---- Routes. */
 
 static void network_block(unsigned a, unsigned b, uint64_t until) {
@@ -139,8 +153,7 @@ static void network_isolate(unsigned machine, uint64_t until) {
 /* Return how many of `size` bytes a socket accepts now. On a slow link, it then
  * accepts nothing until those bytes have been transmitted. */
 static size_t handle_throttle(struct handle *handle, size_t size) {
-    if (!handle_is_between_hosts(handle) ||
-        handle->machine == handle->remote_machine)
+    if (!handle_is_link(handle) || handle->machine == handle->remote_machine)
         return size;
     const struct slow_link *link = &slow_links[handle->remote_machine];
     if (sim_time() >= link->until)
@@ -209,6 +222,19 @@ static void packet_pop(struct handle *handle) {
 
 /* ---- Connections. */
 
+/* These are defined in sidecar.h. */
+static bool machine_runs_etcd(unsigned machine);
+static struct etcd_register *machine_etcd_register(unsigned machine);
+
+/* etcd may still execute a request whose sender is gone. */
+static void handle_abandon_etcd_request(const struct handle *handle) {
+    if (one_in(2))
+        return;
+    struct etcd_register *etcd = machine_etcd_register(handle->remote_machine);
+    if (etcd != NULL)
+        sim_etcd_execute(etcd, handle->head->bytes);
+}
+
 /* Release a handle without telling its peer, as in a power failure. */
 static void handle_abandon(struct handle *handle) {
     if (handle->inode != NULL)
@@ -216,9 +242,8 @@ static void handle_abandon(struct handle *handle) {
     if (handle->peer != NULL)
         handle->peer->peer = NULL;
     while (handle->head != NULL) {
-        /* etcd may still execute a request whose sender is gone. */
-        if (handle->head->kind == PACKET_ETCD_REQUEST && one_in(2))
-            sim_etcd_execute(handle->head->bytes);
+        if (handle->head->kind == PACKET_ETCD_REQUEST)
+            handle_abandon_etcd_request(handle);
         packet_pop(handle);
     }
     handle->kind = HANDLE_FREE;
@@ -257,7 +282,8 @@ static struct handle *handle_find_listener(const struct handle *handle) {
 /* Establish a socket's connection, or fail it if nothing is listening. */
 static void handle_finish_connect(struct handle *handle) {
     handle->is_connecting = false;
-    if (handle->remote_machine == ETCD_MACHINE) {
+    if (handle_is_etcd_call(handle) &&
+        machine_runs_etcd(handle->remote_machine)) {
         handle->peer = handle;
         return;
     }
@@ -269,6 +295,7 @@ static void handle_finish_connect(struct handle *handle) {
     struct handle *accepted = handle_new(HANDLE_SOCKET);
     accepted->machine = handle->remote_machine;
     accepted->remote_machine = handle->machine;
+    accepted->address = handle->address;
     accepted->reader = listener->reader;
     accepted->peer = handle;
     handle->peer = accepted;
@@ -280,9 +307,16 @@ static void faults_on_view_change(unsigned proposer);
 
 /* Execute an etcd request that has arrived, and queue the response. */
 static void handle_serve_etcd(struct handle *handle, const char *request) {
+    struct etcd_register *etcd = machine_etcd_register(handle->remote_machine);
     bool may_fail = sim.phase == PHASE_FAULTS;
-    bool view_changed = sim_etcd_execute(request);
 
+    /* Without a majority, the call either fails at once or times out. */
+    if (etcd == NULL) {
+        if (!one_in(8))
+            packet_signal(handle, PACKET_RESET);
+        return;
+    }
+    bool view_changed = sim_etcd_execute(etcd, request);
     if (view_changed && may_fail)
         faults_on_view_change(handle->machine);
     if (may_fail && one_in(30)) /* The response is lost. */
@@ -317,7 +351,8 @@ static bool handle_deliver(struct handle *handle) {
 }
 
 /* Return the poll() events of a handle. If its next packet is still on the way,
- * or if it is not writable yet, lower *wake_at to the time when that changes. */
+ * or if it is not writable yet, lower *wake_at to the time when that
+ * changes. */
 static short handle_poll(struct handle *handle, uint64_t *wake_at) {
     short events = 0;
 

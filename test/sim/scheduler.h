@@ -47,7 +47,12 @@ enum phase {
 };
 
 /* A fault that is injected on its own, before all others; see scripts.h. */
-enum script { SCRIPT_NONE, SCRIPT_POWER_CUT, SCRIPT_REPEATED_PAUSES };
+enum script {
+    SCRIPT_NONE,
+    SCRIPT_POWER_CUT,
+    SCRIPT_REPEATED_PAUSES,
+    SCRIPT_LOST_ETCD
+};
 
 /* The state of the current run. */
 static struct {
@@ -63,8 +68,12 @@ static struct {
     /* Parameters that are drawn at the start of the run. */
     uint64_t typical_latency; /* Most packets arrive within this time. */
     bool sync_always;         /* The nodes run with -sync always. */
-    unsigned firewalled_host; /* Other nodes cannot connect to it. Values from
-                                 HOST_COUNT up mean that there is none. */
+    bool has_sidecars; /* The nodes run etcd, and ETCD_MACHINE is unused. */
+    unsigned partition_count;
+
+    /* Other nodes cannot connect to this host, except to its sidecar. Values
+     * from HOST_COUNT up mean that there is no such host. */
+    unsigned firewalled_host;
 
     /* Without -sync always, this is the only host that loses data, so that a
      * majority keeps every acknowledged write. Its disk may also be replaced,

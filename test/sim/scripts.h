@@ -95,6 +95,22 @@ static void script_repeated_pauses(void) {
         host_interrupt_soon(host, INTERRUPT_KILL);
 }
 
+/* ---- A lost etcd. Two of the three members lose their etcd directories. They
+ * must not start again with empty ones, so etcd stays down until the operator
+ * forces one node to replace it. */
+
+static void script_lost_etcd(void) {
+    unsigned survivor = random_index(INITIAL_NODE_COUNT);
+
+    for (unsigned i = 0; i < INITIAL_NODE_COUNT; i++) {
+        if (i != survivor)
+            host_lose_etcd_directory(&hosts[i]);
+    }
+    run_for(ETCD_OUTAGE_MS * MS + 2 * SECOND);
+    operator_delete(&hosts[random_index(INITIAL_NODE_COUNT)], "/_etcd?force");
+    run_until_converged();
+}
+
 /* ---- Choosing and running a script. */
 
 /* Choose the script of a run, once its other parameters have been drawn. */
@@ -103,6 +119,8 @@ static void script_init(void) {
         sim.script = SCRIPT_POWER_CUT;
     else if (one_in(40))
         sim.script = SCRIPT_REPEATED_PAUSES;
+    else if (sim.has_sidecars && one_in(30))
+        sim.script = SCRIPT_LOST_ETCD;
 
     /* A firewall is a fault too. It can keep a node that has booted from
      * reaching its leader for several seconds. */
@@ -122,6 +140,9 @@ static void script_run(void) {
         break;
     case SCRIPT_REPEATED_PAUSES:
         script_repeated_pauses();
+        break;
+    case SCRIPT_LOST_ETCD:
+        script_lost_etcd();
         break;
     }
     sim.script = SCRIPT_NONE;

@@ -13,6 +13,7 @@
 #define BOOT_GRACE_MS     5000
 #define BACKLOG_WINDOW    1000
 
+/* fork() stands for all of shell_start(), and uses its parameters. */
 #define abort()                    sys_exit(-1)
 #define accept(fd, address, size)  sys_accept(fd)
 #define access(path, mode)         sys_access(path)
@@ -24,17 +25,21 @@
 #define connect(fd, address, size) sys_connect(fd, address)
 #define exit(...)                  sys_exit(__VA_ARGS__)
 #define fcntl(...)                 sys_fcntl(__VA_ARGS__)
+#define fork()                     sys_start_shell(argument, input_fd)
 #define free(...)                  sys_free(__VA_ARGS__)
 #define freeaddrinfo(...)          sys_ignore(0, __VA_ARGS__)
 #define fsync(...)                 sys_fsync(__VA_ARGS__)
 #define ftruncate(...)             sys_ftruncate(__VA_ARGS__)
 #define getaddrinfo(...)           sys_getaddrinfo(__VA_ARGS__)
+#define getnameinfo(address, address_size, name, size, ...) \
+    ((void)(address), sys_getnameinfo(name, size))
 #define getsockname(fd, address, size) \
     ((void)(size), sys_getsockname(fd, address))
+#define kill(pid, number)             sys_kill()
 #define link(...)                     sys_link(__VA_ARGS__)
 #define listen(fd, backlog)           sys_listen(fd)
 #define lseek(fd, offset, whence)     ((off_t)inode_from_fd(fd)->size)
-#define mkdir(...)                    sys_ignore(0, __VA_ARGS__)
+#define mkdir(path, mode)             sys_mkdir(path)
 #define open(...)                     sys_open(__VA_ARGS__)
 #define pipe(...)                     sys_pipe(__VA_ARGS__)
 #define poll(...)                     sys_poll(__VA_ARGS__)
@@ -50,13 +55,15 @@
 #define rename(...)                   sys_rename(__VA_ARGS__)
 #define send(fd, bytes, size, flags)  sys_send(fd, bytes, size)
 #define setsockopt(...)               sys_ignore(0, __VA_ARGS__)
-#define shutdown(...)                 sys_ignore(0, __VA_ARGS__)
+#define shutdown(...)                 sys_shutdown(__VA_ARGS__)
 #define sigaction(...)                sys_ignore(0, __VA_ARGS__)
 #define signal(number, handler)       SIG_DFL
 #define socket(...)                   sys_socket()
 #define statvfs(path, result)         sys_statvfs(result)
+#define system(command)               sys_ignore(0, command)
 #define time(unused)                  ((time_t)(sim.now / SECOND))
 #define unlink(...)                   sys_unlink(__VA_ARGS__)
+#define waitpid(pid, status, options) sys_waitpid(pid)
 #define write(...)                    sys_write(__VA_ARGS__)
 
 /* The mutants are built with a modified copy of the server. */
@@ -69,7 +76,9 @@
 #include "../../ring.c"
 #undef main
 #undef exit
+#undef fork
 #undef printf
+#undef waitpid
 
 /* ---- Running the server. */
 
@@ -107,6 +116,10 @@ static void server_salvage(struct host *host) {
 }
 
 /* ---- Inspecting a running server. */
+
+static bool server_is_member(const struct host *host) {
+    return host_is_running(host) && host->process.node->my_slot != NO_SLOT;
+}
 
 static bool server_has_queued_job(const struct host *host) {
     int fd = host->process.node->workers.job_pipe[0];

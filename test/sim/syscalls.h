@@ -37,6 +37,31 @@ _Noreturn void __assert_fail(const char *expression, const char *file,
 }
 #endif
 
+/* Start a shell, and return its process id. The server has two scripts. One
+ * takes etcd's flags and runs etcd until its input is closed. The other takes
+ * the name of an etcd directory and deletes the older directories. */
+static pid_t sys_start_shell(const char *argument, int input_fd) {
+    enum { SHELL_PID = 2 };
+
+    interruption_point();
+    if (input_fd == STDIN_FILENO)
+        sidecar_delete_old_directories(&current_host->disk, argument);
+    else
+        sidecar_launch(current_host, argument, handle_from_fd(input_fd));
+    return SHELL_PID;
+}
+
+/* The server waits only for its sidecar, and never blocks. */
+static pid_t sys_waitpid(pid_t pid) {
+    return current_host->process.sidecar.lifeline != NULL ? 0 : pid;
+}
+
+/* The server signals only its sidecar. */
+static int sys_kill(void) {
+    sidecar_stop(current_host);
+    return 0;
+}
+
 static void *sys_realloc(void *memory, size_t size) {
     struct allocation *allocation =
         realloc(allocation_unlink(memory), sizeof *allocation + size);
@@ -75,6 +100,8 @@ static int sys_poll(struct pollfd *fds, nfds_t count, int timeout_ms) {
     uint64_t deadline = 0;
     int ready = 0;
 
+    if (count == 0) /* The server sleeps just before it exits. */
+        return 0;
     if (fds[0].fd == STDERR_FILENO) /* The log is always writable. */
         return 1;
     interruption_point();
@@ -112,6 +139,19 @@ static struct sockaddr_in machine_address(unsigned machine, int port) {
                                 .sin_addr.s_addr = htonl(machine)};
 }
 
+/* This is defined in server.h. */
+static bool server_is_member(const struct host *host);
+
+/* Return the machine that a hostname stands for. The name "cluster" stands for
+ * a random member, so that -join keeps working while members come and go. */
+static unsigned machine_by_name(const char *name) {
+    if (strcmp(name, "cluster") != 0)
+        return (unsigned)(name[1] - '0');
+
+    unsigned machine = random_index(HOST_COUNT);
+    return server_is_member(&hosts[machine]) ? machine : ETCD_MACHINE;
+}
+
 /* Machine n has the hostname "hn". Resolving it sometimes fails, but only in a
  * worker thread, because the other lookups happen at startup. */
 static int sys_getaddrinfo(const char *name, const char *port,
@@ -126,9 +166,15 @@ static int sys_getaddrinfo(const char *name, const char *port,
         return EAI_AGAIN;
     if (current_host->process.is_in_worker && one_in(20))
         return EAI_AGAIN;
-    address = machine_address((unsigned)(name[1] - '0'),
-                              port != NULL ? atoi(port) : 0);
+    address =
+        machine_address(machine_by_name(name), port != NULL ? atoi(port) : 0);
     *result = &info;
+    return 0;
+}
+
+/* The server asks only for its own address, for which its hostname will do. */
+static int sys_getnameinfo(char *name, size_t size) {
+    snprintf(name, size, "%s", current_host->name);
     return 0;
 }
 
@@ -173,11 +219,11 @@ static int sys_connect(int fd, const void *address) {
 
     /* A firewall drops the attempt, so it never completes. */
     if (to == sim.firewalled_host && to != from &&
-        handle_is_between_hosts(handle))
+        handle_is_between_hosts(handle) && !handle_is_etcd_call(handle))
         return sys_error(EINPROGRESS);
 
     /* A closed port may be reported immediately, as it is on loopback. */
-    bool may_fail_now = to != ETCD_MACHINE && one_in(2);
+    bool may_fail_now = !handle_is_etcd_call(handle) && one_in(2);
     if (may_fail_now && handle_find_listener(handle) == NULL &&
         !network_is_blocked(from, to))
         return sys_error(ECONNREFUSED);
@@ -202,7 +248,7 @@ static void check_sent_bytes(struct handle *handle, const uint8_t *bytes,
 
 static ssize_t sys_send(int fd, const void *bytes, size_t size) {
     struct handle *handle = handle_from_fd(fd);
-    bool is_etcd = handle->remote_machine == ETCD_MACHINE;
+    bool is_etcd = handle_is_etcd_call(handle);
 
     interruption_point();
     int error = handle_take_error(handle);
@@ -217,7 +263,7 @@ static ssize_t sys_send(int fd, const void *bytes, size_t size) {
     if (size > 1 && handle->peer != handle && one_in(30)) /* A short write. */
         size = random_between(1, size - 1);
     size = handle_throttle(handle, size);
-    if (!is_pipe && handle_is_between_hosts(handle))
+    if (handle_is_link(handle))
         check_sent_bytes(handle, bytes, size);
     if (!is_pipe) /* Pipes carry pointers, which differ between executions. */
         digest_add((uint64_t)fd, bytes, size);
@@ -260,11 +306,20 @@ static ssize_t sys_recv(int fd, void *buffer, size_t capacity) {
     return received > 0 ? (ssize_t)received : sys_error(EAGAIN);
 }
 
+static int sys_shutdown(int fd, int how) {
+    struct handle *peer = handle_from_fd(fd)->peer;
+
+    if (how == SHUT_WR && peer != NULL)
+        packet_signal(peer, PACKET_FIN);
+    return 0;
+}
+
 /* A pipe is a socket that is connected to itself. */
 static int sys_pipe(int fds[2]) {
     struct handle *handle = handle_new(HANDLE_SOCKET);
 
     handle->peer = handle;
+    handle->has_both_ends = true;
     fds[0] = fds[1] = handle_to_fd(handle);
     return 0;
 }
@@ -310,8 +365,19 @@ __attribute__((format(printf, 1, 2))) static void sys_printf(const char *format,
           line);
 }
 
+/* Both ends of a pipe have the same file descriptor, so the server closes that
+ * descriptor twice. Closing the lifeline kills the sidecar. */
 static int sys_close(int fd) {
-    handle_close(handle_from_fd(fd));
+    struct handle *handle = handle_from_fd(fd);
+
+    if (handle->has_both_ends) {
+        handle->has_both_ends = false;
+        return 0;
+    }
+    if (current_host != NULL &&
+        handle == current_host->process.sidecar.lifeline)
+        sidecar_stop(current_host);
+    handle_close(handle);
     return 0;
 }
 
@@ -342,8 +408,7 @@ static int sys_open(const char *path, int flags, ...) {
     int *entry = sim_disk_entry(disk, path);
     if (*entry == NO_INODE && !(flags & O_CREAT))
         return sys_error(ENOENT);
-    if (*entry == NO_INODE)
-        *entry = sim_disk_new_inode(disk);
+    sim_disk_create(disk, path);
     if (flags & O_TRUNC)
         disk->inodes[*entry].size = 0;
     return inode_open(&disk->inodes[*entry]);
@@ -352,6 +417,15 @@ static int sys_open(const char *path, int flags, ...) {
 static int sys_fcntl(int fd, int command, ...) {
     if (command == F_DUPFD_CLOEXEC)
         return inode_open(inode_from_fd(fd));
+    return 0;
+}
+
+/* A subdirectory is an empty file; see sidecar.h. */
+static int sys_mkdir(const char *path) {
+    if (strcmp(path, "data") == 0) /* The data directory itself. */
+        return 0;
+    interruption_point();
+    sim_disk_create(&current_host->disk, path);
     return 0;
 }
 
@@ -436,6 +510,8 @@ static int sys_rename(const char *from, const char *to) {
     if (strstr(from, ".new") != NULL && host_is_running(current_host))
         check_compacted_log(current_host);
     int *source = sim_disk_entry(disk, from);
+    if (*source == NO_INODE)
+        return sys_error(ENOENT);
     *sim_disk_entry(disk, to) = *source;
     *source = NO_INODE;
     return 0;
