@@ -13,7 +13,9 @@
 #define BOOT_GRACE_MS     5000
 #define BACKLOG_WINDOW    1000
 
-/* fork() stands for all of shell_start(), and uses its parameters. */
+/* These macros replace the system calls. The one for fork() stands for the
+ * whole child process in shell_start(), so it uses that function's
+ * parameters. */
 #define abort()                    sys_exit(-1)
 #define accept(fd, address, size)  sys_accept(fd)
 #define access(path, mode)         sys_access(path)
@@ -35,7 +37,6 @@
     ((void)(address), sys_getnameinfo(name, size))
 #define getsockname(fd, address, size) \
     ((void)(size), sys_getsockname(fd, address))
-#define kill(pid, number)             sys_kill()
 #define link(...)                     sys_link(__VA_ARGS__)
 #define listen(fd, backlog)           sys_listen(fd)
 #define lseek(fd, offset, whence)     ((off_t)inode_from_fd(fd)->size)

@@ -56,12 +56,6 @@ static pid_t sys_waitpid(pid_t pid) {
     return current_host->process.sidecar.lifeline != NULL ? 0 : pid;
 }
 
-/* The server signals only its sidecar. */
-static int sys_kill(void) {
-    sidecar_stop(current_host);
-    return 0;
-}
-
 static void *sys_realloc(void *memory, size_t size) {
     struct allocation *allocation =
         realloc(allocation_unlink(memory), sizeof *allocation + size);
@@ -100,8 +94,6 @@ static int sys_poll(struct pollfd *fds, nfds_t count, int timeout_ms) {
     uint64_t deadline = 0;
     int ready = 0;
 
-    if (count == 0) /* The server sleeps just before it exits. */
-        return 0;
     if (fds[0].fd == STDERR_FILENO) /* The log is always writable. */
         return 1;
     interruption_point();
