@@ -44,7 +44,8 @@
  *     View summaries                telling the operator what has changed
  *   * Reconfiguration               planning and adopting the next view
  *     etcd client                   compare-and-swap on the view
- *   * etcd                          how the nodes run etcd and replace it
+ *     etcd sidecar                  running etcd as a child process
+ *   * etcd                          moving etcd by starting a new one
  *   * Request processing            reads, writes, listings and forwarding
  *     HTTP responses                status lines, headers and error responses
  *     Large values                  chunks, manifests and their removal
@@ -100,8 +101,8 @@
 #define PEER_PROTOCOL   2
 #define DISK_FORMAT     3
 
-/* The previous format. We upgrade such a directory when we open it, and can
- * read its logs as they are; see directory_open(). */
+/* The previous format of the directory, whose logs already had today's format.
+ * We upgrade such a directory when we open it; see directory_open(). */
 #define OLD_DISK_FORMAT 2
 
 #define KIB ((size_t)1 << 10)
@@ -387,7 +388,8 @@ struct member {
     unsigned port, peer_port;
     enum member_status status;
 
-    /* See the chapter "etcd". It needs this port and the next one. */
+    /* See the chapter "etcd". A sidecar listens on etcd_port and the next
+     * port. */
     unsigned etcd_port; /* 0 if the node cannot run etcd. */
     bool runs_etcd;     /* It is an etcd member in the view's generation. */
 };
@@ -410,7 +412,7 @@ struct cluster {
 
 struct view {
     uint64_t number;     /* Incremented by every change. */
-    uint64_t generation; /* Of the etcd that stores the view's successor. */
+    uint64_t generation; /* The etcd that will store the next view. */
     struct cluster cluster;
 
     struct member members[NODES_MAX];                     /* By slot. */
@@ -769,9 +771,9 @@ struct compaction {
 
 /* The state of "Reconfiguration". */
 struct planner {
-    struct view proposal;   /* What we think the next view should be. */
-    uint64_t promote_after; /* Delays promotions in order to batch them. */
-    uint64_t found_after;   /* We do not found a cluster before this time. */
+    struct view proposal;     /* What we think the next view should be. */
+    uint64_t promote_after;   /* Delays promotions in order to batch them. */
+    uint64_t bootstrap_after; /* We do not create a cluster before then. */
     uint64_t members_changed_at;
     const char *join_obstacle; /* Why we are waiting to join, or NULL. */
 };
@@ -809,7 +811,7 @@ struct etcd {
     struct buf stored_text; /* What etcd held, or empty if no view. */
 
     unsigned empty_count;          /* Consecutive calls that found no view. */
-    char problem[DETAIL_TEXT_MAX]; /* Empty if the latest call succeeded. */
+    char problem[DETAIL_TEXT_MAX]; /* What went wrong most recently. */
     uint64_t grace_end_runtime;    /* A later failure means that it is down. */
     bool is_down;
 
@@ -3495,7 +3497,7 @@ static enum parse_result message_receive(struct conn *link,
  * The same text is stored in etcd, sent between nodes and saved in the file
  * "view":
  *
- *   estoraje 3 CLUSTER_ID HASH_KEY_1 HASH_KEY_2 REPLICAS PARTITIONS NUMBER
+ *   estoraje 3 CLUSTER_ID SECRET_1 SECRET_2 REPLICAS PARTITIONS NUMBER
  *   generation GENERATION
  *   node SLOT DIRECTORY_ID INCARNATION NAME HOST PORT PEER_PORT ZONE STATUS
  *        ETCD_PORT RUNS_ETCD
@@ -3781,10 +3783,10 @@ static struct view *view_parse(struct slice text) {
  *
  *   node          Our identity: the cluster that the directory belongs to, and
  *                 its directory id. The logs are useless without this file.
- *   view          Our latest view, from which we start after a restart. Views
- *                 change too often to sync this file, so a power failure can
- *                 destroy it.
- *   view.synced   The fallback for that case. It is a view that may be older,
+ *   view          Our latest view, from which we start after a restart. Syncing
+ *   it for every view would stall the event loop, so a power failure can
+ *   destroy this file. view.synced   The fallback for that case. It is a view
+ *   that may be older,
  *                 but that includes this node and says where etcd runs.
  */
 
@@ -3863,9 +3865,11 @@ static void view_save(const struct view *old) {
     const struct view *view = node->view;
     bool is_new_generation = old != NULL && old->generation != view->generation;
 
-    /* The directory is created before the view is saved. So if it is missing
-     * later, it has been lost; see rule 4 in the chapter "etcd". */
-    if (is_new_generation && own_directory_entry()->runs_etcd)
+    /* Rule E4. We create the directory before we save the view, so it must have
+     * been lost if it is missing after a restart. If the generation is already
+     * in use, we may be running from a backup that does not remember it. */
+    bool is_unused = view->number <= view->generation + 1;
+    if (is_new_generation && is_unused && own_directory_entry()->runs_etcd)
         etcd_create_directory(view->generation);
     if (is_new_generation || old == NULL || node->identity != IDENTITY_JOINED)
         view_write_file("view.synced", SYNCED);
@@ -3937,8 +3941,8 @@ static void logs_create_files(void) {
  * replica can also fail in a single partition; see replica_health().
  *
  * Leases. A heartbeat reply also grants a lease, which says: "For the next
- * second, I will take part in a new epoch only if you know about it." While a
- * replica holds a lease from every other replica, each commit still needs its
+ * second, I will not join an epoch that you have not heard of." While a replica
+ * holds a lease from every other replica, each commit still needs its
  * acknowledgment. It can therefore serve reads from its own log.
  *
  * The holder counts 1000 ms from the moment it sent the heartbeat, and the
@@ -4426,6 +4430,7 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *   APPEND r     leader     "Here is the next record."
  *   ACK v        follower   "I have everything up to v."
  *   COMMIT v     leader     "The epoch is active and committed up to v."
+ *
  * ACK and COMMIT also say how far the logs are synced. Only compaction and the
  * promotion of learners depend on that.
  *
@@ -4464,10 +4469,10 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *   8. A restart begins a new epoch in all of the node's partitions, because
  *      the node may have lost records that it acknowledged. It has also
  *      forgotten its leases, so it waits as if it had just granted one.
- *   9. The number of learners that one view promotes must be less than a
- *      quorum. And a leader may accept learners only if its log is verified.
- *      Without these limits, new replicas could activate an epoch that none of
- *      the old replicas knows about.
+ *   9. One view promotes at most quorum - 1 learners in a partition, and a
+ *      leader accepts learners only if its log is verified. Without these
+ *      limits, new replicas could activate an epoch that none of the old
+ *      replicas knows about.
  *
  * A log is verified when we know that it has every committed record. There are
  * two ways to know. Either the node has been a replica in an active epoch, or
@@ -4554,9 +4559,9 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *
  * A replica set is smaller than a quorum if the cluster has too few nodes or a
  * replication factor of one. Apart from ?force, only the leader of an active
- * epoch shrinks a set that far, and it stays in the set. That leader has every
- * committed record and is an old replica, which is all that the two arguments
- * need from a quorum.
+ * epoch shrinks a set that far, and it stays in the set. Both arguments need
+ * only one remaining old replica that has every committed record, and that
+ * leader is such a replica.
  *
  * WHAT IS DELIBERATELY NOT HANDLED
  *
@@ -4976,7 +4981,7 @@ static void handle_commit(struct partition *partition,
 
     if (partition->follower.state != FOLLOWER_STREAMING)
         return; /* It was sent before our latest FETCH arrived. */
-    partition->has_been_active = true; /* A learner learns this here. */
+    partition->has_been_active = true; /* This is how a learner finds out. */
     partition->durable_version = message->commit.durable_version;
     partition_request_sync(partition, message->commit.sync_request_version);
 
@@ -5813,6 +5818,7 @@ static void compaction_step(struct compaction *compaction, int max_records) {
 }
 
 /* ------------------------------------------------------------- View summaries
+ *
  * Whenever we adopt a view, we log one line that says what has changed. A
  * single event usually affects hundreds of partitions, so the line gives only
  * their number. A view does not record why a replica was evicted, so the reason
@@ -5970,8 +5976,8 @@ static bool partition_can_rebalance(const struct partition *partition) {
 }
 
 /* Step 1. Add the learners that have caught up. Return true if commits are
- * waiting for any learner (rule 5). The epoch must then end even if we cannot
- * promote that learner, which might otherwise block writes forever. */
+ * waiting for any learner (rule 5). If so, we must begin a new epoch even
+ * without promoting that learner, or it could block writes forever. */
 static bool plan_promotions(const struct partition *partition,
                             struct replica_set *next) {
     bool has_caught_up_learner = false;
@@ -6216,7 +6222,7 @@ static bool member_can_be_replaced(unsigned slot) {
 }
 
 /* Put this process and its addresses into a slot. The members of a generation
- * of etcd cannot move, so if we are one and our host has changed, we begin a
+ * of etcd cannot move, so if we run etcd and our host has changed, we begin a
  * new generation. */
 static void plan_own_entry(struct view *next, unsigned slot) {
     const struct member previous = next->members[slot];
@@ -6298,6 +6304,7 @@ static bool member_can_be_removed(unsigned slot, const struct view *next) {
     if (view_has_replicas_on(view, slot) || view_has_replicas_on(next, slot))
         return false;
 
+    /* The members of a generation of etcd never change. */
     if (view->members[slot].runs_etcd)
         return false;
 
@@ -6921,116 +6928,20 @@ static void etcd_swap(struct etcd *etcd, struct etcd_server *server,
     buf_free(&body);
 }
 
-/* ---------------------------------------------------------------------- etcd
+/* -------------------------------------------------------------- etcd sidecar
  *
- * A few of the nodes run etcd as a child process, their sidecar. When nodes
- * come and go, etcd has to move with them. Changing etcd's own membership is
- * delicate, and it is impossible once a majority is lost. But our etcd holds
- * just one small value, and every node has a copy of it. So we never
- * reconfigure etcd. We stop it for good, and start a new one from that copy.
- *
- * This is the "stop sign" of Lamport, Malkhi and Zhou ("Reconfiguring a State
- * Machine", 2010). The one operation covers growing, shrinking, replacing a
- * machine, changing an address and recovering from a disaster.
- *
- * Each etcd is called a generation, and its members and their addresses never
- * change. The view says which nodes are the members of the current generation.
- * A generation has the number of the view that introduced it. We call that view
- * a seal, because it is the last value that the previous generation will ever
- * hold. The members of generation 0 are given on the command line instead. It
- * is either an external etcd, or the one with which the founders create the
- * cluster.
- *
- * EXAMPLE: ONE NODE GROWS TO THREE
- *
- *   View   Stored in        etcd members   What happens
- *   ----   --------------   ------------   ------------------------------------
- *     20   generation 7     A              B and C have joined.
- *     21   generation 7     A, B, C        The seal. A kills its sidecar, and
- *                                          all three start empty ones.
- *     22   generation 21    A, B, C        The first of them to reach its
- *                                          sidecar has copied the seal into it.
- *     23   generation 21    A, B, C        Views change as usual again.
- *
- * Between views 21 and 22, which takes about a second, no node can be evicted.
- * Requests are served throughout.
- *
- * RULES
- *
- *   1. A swap compares the whole text of the view. etcd's own revision numbers
- *      would not do, because they start again in each generation.
- *   2. Nobody swaps against a seal.
- *   3. The first view of a generation is its seal with the next number, and no
- *      other change. A member stores it only if the key is absent, and only
- *      through its own sidecar. Any other address might already belong to a
- *      later generation.
- *   4. A member creates its etcd directory once, when it learns of the
- *      generation. If the directory is lost, the member stays out and asks for
- *      a new generation, because an etcd that forgets its votes is unsafe.
- *   5. A node never goes back to an older view. It restarts from the view that
- *      it has saved, and treats an older or missing view in etcd as an outage.
- *   6. A cluster is founded only if nothing suggests that it exists already;
- *      see node_may_found().
- *
- * WHY EACH VIEW HAS ONE SUCCESSOR
- *
- *   1. Generations have separate directories and cluster tokens, so they never
- *      form a majority together. No member forgets its state (rule 4), so each
- *      generation is one linearizable register.
- *   2. A generation starts with its own first view (rule 3), and changes only
- *      by swaps that increment the number. Its seal is final (rule 2). Each
- *      view is therefore held by one generation, and by no other.
- *   3. Suppose that view V is not a seal. A swap against V can succeed only in
- *      the generation that holds V (rule 1), and only once. A swap that reaches
- *      the wrong generation simply fails.
- *   4. Suppose that V is a seal. Several nodes may try to store its successor,
- *      but they all derive the same text from V (rule 3).
- *
- * WHAT IS DELIBERATELY NOT HANDLED
- *
- *   - If a majority of the new members cannot run etcd, for example because of
- *     a firewall, the view is frozen until that is fixed.
- *   - If a majority of etcd is lost, nobody can store a seal. An operator can
- *     make one node write a seal by itself; see etcd_force_restart(). That
- *     overrides the argument above, so it is safe only if every node that is
- *     still running can reach that node.
- */
-
-#define ETCD_MEMBERS_MIN 3 /* We want at least this many, nodes permitting. */
-#define ETCD_FIRST_PORT  2379
-
-/* We seal only after the members have been unchanged for this long. By then we
- * know which of the new ones are alive. */
-#define SEAL_DELAY_MS (PEER_TIMEOUT_MS + HEARTBEAT_MS)
-
-/* Before we found a cluster, the nodes of an existing one get some time to
- * connect to us. If one does, we wait until they have been quiet for longer. */
-#define FOUND_DELAY_MS 200
-#define FOUND_QUIET_MS 5000
-
-#define DISCOVERY_INTERVAL_MS 2000
-
-/* A forced view skips at least this many numbers. */
-#define FORCE_STEP 65536
-
-static bool view_is_seal(const struct view *view) {
-    return view->number == view->generation;
-}
-
-/* Return true if etcd is not ours to replace. Only the founders can tell that
- * generation 0 is not an external etcd. */
-static bool etcd_is_external(void) {
-    return node->etcd.generation == 0 && node->sidecar.server == NULL;
-}
-
-/* ---- The sidecar.
+ * A few of the nodes run etcd as a child process, their sidecar. This chapter
+ * starts that process, restarts it and finds ports for it. The next chapter
+ * decides which nodes run one, and explains what a generation is.
  *
  * The sidecar must not outlive the node, even after kill -9. We therefore start
  * a shell, which does two things. It starts a background job that waits on a
  * pipe from this process, the lifeline, and then it replaces itself with etcd.
  * When the lifeline is closed, the job gives etcd a moment to transfer its
- * leadership, and then kills the whole process group. */
+ * leadership, and then kills the whole process group.
+ */
 
+#define ETCD_FIRST_PORT        2379
 #define SIDECAR_START_LIMIT    3
 #define SIDECAR_RESTART_MS     1000 /* Multiplied by the start count. */
 #define SIDECAR_RESTART_MAX_MS 10000
@@ -7078,7 +6989,7 @@ static void sidecar_prepare(struct sidecar *sidecar) {
     bool is_founding =
         sidecar->server != NULL && node->identity != IDENTITY_JOINED;
 
-    /* etcd cannot bind to a hostname. If its URL names another host than the
+    /* etcd cannot bind to a hostname. If its URL names a host other than the
      * one we listen on, we cannot tell which interface that is. */
     bool has_own_host =
         sidecar->server == NULL ||
@@ -7175,7 +7086,7 @@ static void sidecar_step(struct sidecar *sidecar) {
     sidecar->down_since = node->now;
     sidecar->start_count++;
 
-    /* Rule 4. etcd would create the directory if it were missing. */
+    /* Rule E4. etcd would create the directory if it were missing. */
     bool has_directory = access(sidecar->directory, F_OK) == 0;
     if (sidecar->start_count <= sidecar->start_limit)
         server_log(
@@ -7222,6 +7133,110 @@ static void sidecar_choose_port(const struct sidecar *sidecar) {
            (port_is_taken(port) || port_is_taken(port + 1)))
         port += 2;
     node->self.etcd_port = sidecar->can_run ? port : 0;
+}
+
+/* ---------------------------------------------------------------------- etcd
+ *
+ * When nodes come and go, etcd has to move with them. Changing etcd's own
+ * membership is delicate, and it is impossible once a majority is lost. But our
+ * etcd holds just one small value, and every node has a copy of that value. So
+ * we never reconfigure etcd. We stop it for good, and start a new one from the
+ * copy. This one operation covers growing, shrinking, replacing a machine,
+ * changing an address and recovering from a disaster. It is the "stop sign" of
+ * Lamport, Malkhi and Zhou ("Reconfiguring a State Machine", 2010).
+ *
+ * Each of these etcd clusters is called a generation, and its members never
+ * change. To end a generation, a node stores a view in it that names the
+ * members of the next one. We call that view a seal, because nothing is ever
+ * stored after it. The next generation is numbered after the seal.
+ *
+ * Generation 0 is the only one whose members are given on the command line. It
+ * is either an external etcd, or the one in which the founders create the
+ * cluster.
+ *
+ * EXAMPLE: ONE NODE GROWS TO THREE
+ *
+ *   View   Stored in       etcd members   What happens
+ *   ----   -------------   ------------   -------------------------------------
+ *     20   generation 7    A              B and C have joined the cluster.
+ *     21   generation 7    A, B, C        This is the seal. A kills its
+ *                                         sidecar, and all three start new
+ *                                         ones.
+ *     22   generation 21   A, B, C        Whichever sidecar responds first
+ *                                         receives a copy of the seal.
+ *     23   generation 21   A, B, C        Views change as usual again.
+ *
+ * It takes about a second to get from view 21 to view 22. No node can be
+ * evicted during that time, but requests are served throughout.
+ *
+ * RULES
+ *
+ *   E1. A swap compares the whole text of the view. etcd's own revision numbers
+ *       would not do, because they start again in each generation.
+ *   E2. A seal is never overwritten: no swap has a seal as its expected value.
+ *   E3. The first view in a new generation is a copy of the previous
+ *       generation's seal, with the number incremented. A member stores that
+ *       view only if the key is absent, and only through its own sidecar. Any
+ *       other address might already belong to a later generation.
+ *   E4. A member creates its etcd directory only while the generation is new.
+ *       If the directory is missing later, the member stays out and asks for
+ *       another generation, because an etcd that forgets its votes is unsafe.
+ *   E5. A node restarts from the view that it has saved, and never adopts an
+ *       older one. An older or missing view in etcd counts as an outage.
+ *   E6. A cluster is created only if nothing suggests that it exists already;
+ *       see node_may_bootstrap().
+ *
+ * WHY EACH VIEW HAS ONE SUCCESSOR
+ *
+ *   1. Generations have separate directories and cluster tokens, so members of
+ *      different generations never form a majority together. No member forgets
+ *      its state (E4), so each generation is a linearizable register.
+ *   2. A generation begins with the view that follows the previous seal (E3).
+ *      Each swap increments the number, until the generation holds a seal of
+ *      its own (E2). So no view is ever held by two generations.
+ *   3. Suppose that view V is not a seal. A swap against V can succeed only in
+ *      the generation that holds V (E1), and only once. A swap that reaches the
+ *      wrong generation simply fails.
+ *   4. Suppose that V is a seal. Several nodes may try to store its successor,
+ *      but they all derive the same text from V (E3).
+ *
+ * WHAT IS DELIBERATELY NOT HANDLED
+ *
+ *   - If a majority of the new members cannot run etcd, for example because of
+ *     a firewall, the view is frozen until that is fixed.
+ *   - If a majority of etcd is lost, nobody can store a seal. An operator can
+ *     make one node adopt a seal without etcd; see etcd_force_restart(). That
+ *     overrides the argument above, so it is safe only if every node that is
+ *     still running can reach that node.
+ *   - We cannot tell that an etcd directory was restored from a backup, or that
+ *     a founder's disk was wiped during the seconds of generation 0. We rely on
+ *     etcd, which exits if the other members remember more about it.
+ */
+
+#define ETCD_MEMBERS_MIN 3 /* We want at least this many, nodes permitting. */
+
+/* We seal only after the cluster's membership has been stable for this long. By
+ * then we know which of the new nodes are alive. */
+#define SEAL_DELAY_MS (PEER_TIMEOUT_MS + HEARTBEAT_MS)
+
+/* Before we create a cluster, the nodes of an existing one get some time to
+ * connect to us. If one of them does, we wait for five seconds of silence. */
+#define BOOTSTRAP_DELAY_MS 200
+#define BOOTSTRAP_QUIET_MS 5000
+
+#define DISCOVERY_INTERVAL_MS 2000
+
+/* A forced view skips at least this many numbers. */
+#define FORCE_STEP 65536
+
+static bool view_is_seal(const struct view *view) {
+    return view->number == view->generation;
+}
+
+/* Return true if etcd is not ours to replace. In generation 0, every node
+ * except a founder must assume that etcd is external. */
+static bool etcd_is_external(void) {
+    return node->etcd.generation == 0 && node->sidecar.server == NULL;
 }
 
 /* ---- Choosing the members of etcd. */
@@ -7308,8 +7323,9 @@ static bool etcd_is_moving(void) {
     return view_is_seal(node->view) || etcd_needs_replacement();
 }
 
-/* Plan a seal if etcd should be replaced now, and return true if so. Any member
- * of the cluster may propose a seal. */
+/* Turn `next`, which is an unchanged copy of the current view, into a seal if
+ * etcd should be replaced now. Return true if so. Any node may propose a
+ * seal. */
 static bool plan_seal(struct view *next) {
     bool is_stable =
         node->now >= node->planner.members_changed_at + SEAL_DELAY_MS;
@@ -7327,8 +7343,8 @@ static bool plan_seal(struct view *next) {
 
 /* Stop taking part in the generation that has been sealed. */
 static void sidecar_leave_generation(struct sidecar *sidecar) {
-    /* If a new generation does not cure our sidecar, we ask for further ones
-     * less and less often. */
+    /* If the sidecar fails in the new generation too, we will wait longer
+     * before we ask for another one. */
     if (sidecar->start_count >= sidecar->start_limit)
         sidecar->start_limit *= 2;
     sidecar->start_count = 0;
@@ -7376,10 +7392,10 @@ static void etcd_follow_view(struct etcd *etcd) {
 
 /* ---- Recovering from the loss of etcd. */
 
-/* Plan a view that does not come from a swap against ours. Some node that is
- * down may have seen later views, so we skip far ahead of their numbers and end
- * every epoch. The step is random, in case an operator does this on two
- * nodes. */
+/* Plan a forced view, which bypasses the usual compare-and-swap. A node that is
+ * down may have seen later views than ours, so we skip far ahead of their
+ * numbers and end every epoch. The step is random, in case an operator does
+ * this on two nodes. */
 static void plan_forced_view(struct view *next) {
     plan_begin(next);
     next->number += FORCE_STEP + random_id() % FORCE_STEP;
@@ -7417,14 +7433,14 @@ static enum error etcd_force_restart(struct etcd *etcd) {
 
 /* ---- Deciding what to send to etcd. */
 
-/* Rule 6. Return true if this node, which has no view, may create the first.
+/* Rule E6. Return true if this node may create the cluster's first view.
  *
  * An empty directory does not prove that the cluster is new, since the real
  * disk may not be mounted. So every founder's etcd must have told us that it
  * is empty, and no other node may have tried to connect to us recently. */
-static bool node_may_found(const struct etcd *etcd) {
+static bool node_may_bootstrap(const struct etcd *etcd) {
     bool is_founder = node->sidecar.server != NULL;
-    bool is_quiet = node->now >= node->planner.found_after;
+    bool is_quiet = node->now >= node->planner.bootstrap_after;
 
     if (node->identity == IDENTITY_JOINED)
         return false;
@@ -7432,7 +7448,7 @@ static bool node_may_found(const struct etcd *etcd) {
         return false;
     if (etcd->is_down && (is_founder || !is_quiet))
         plan_note_obstacle(
-            "it creates a new cluster only when all founders are running and "
+            "a new cluster is created only when all founders are running and "
             "no existing cluster expects a node here; start the other "
             "founders, or else check that -dataPath is mounted, or use -join");
     return is_quiet &&
@@ -7445,7 +7461,7 @@ static bool etcd_propose(struct etcd *etcd, struct view *next) {
     struct etcd_server *own_server = node->sidecar.server;
 
     if (view == NULL) {
-        if (!node_may_found(etcd))
+        if (!node_may_bootstrap(etcd))
             return false;
         plan_first_view(next);
         etcd_swap(etcd, own_server != NULL ? own_server : etcd->server,
@@ -7454,7 +7470,7 @@ static bool etcd_propose(struct etcd *etcd, struct view *next) {
         plan_forced_view(next);
         etcd_swap(etcd, etcd_next_server(etcd), buf_slice(&etcd->stored_text));
     } else if (view_is_seal(view)) {
-        /* Rules 2 and 3. */
+        /* Rules E2 and E3. */
         if (!sidecar_is_running(&node->sidecar))
             return false;
         assert(etcd->generation == view->generation);
@@ -8140,7 +8156,7 @@ static void request_step(struct request *request) {
 
     bool is_throttled = request_is_throttled(request);
     if (!is_throttled && request_outcome_is_final(partition, request)) {
-        /* Rules 2 and 3: nothing uncommitted is ever revealed. */
+        /* Rules 2 and 3: the outcome depends only on committed records. */
         assert(partition_is_replica(partition));
         assert(request->outcome.version <= partition->log.commit_version);
         request_complete(partition, request);
@@ -8259,6 +8275,7 @@ static void handle_result(struct conn *link, const struct message *message) {
 }
 
 /* ------------------------------------------------------------ HTTP responses
+ *
  * To respond, append any extra header lines to client->response_headers and the
  * body to client->response_body, and call respond(). Only a stored value takes
  * a shortcut: its bytes are copied straight to the output buffer, after
@@ -8717,6 +8734,7 @@ static void download_handle_chunk(struct conn *conn,
 }
 
 /* -------------------------------------------------------------------- Routes
+ *
  * The paths in page_table and all paths under "/_nodes/" are reserved. Any
  * other path is a key. This node renders a page from what it knows, without
  * contacting another node. To add a page, write its function, and list it in
@@ -10239,8 +10257,8 @@ static void flags_apply(struct flags *flags) {
 
 /* ---- Opening the directory. */
 
-/* Parse the text that identity_save() wrote into our identity. If the text is
- * empty, that stays IDENTITY_NONE. */
+/* Load our identity from the text that identity_save() wrote. An empty text
+ * leaves node->identity at IDENTITY_NONE. */
 static void identity_parse(const char *text, unsigned *format) {
     text += cluster_parse(text, format, &node->cluster);
     node->self.directory_id = strtoull(text, NULL, 16);
@@ -10674,7 +10692,7 @@ static void node_start(char **argv) {
     node->now = now_ms();
 
     node->planner.promote_after = node->now + PROMOTE_BATCH_MS;
-    node->planner.found_after = node->now + FOUND_DELAY_MS;
+    node->planner.bootstrap_after = node->now + BOOTSTRAP_DELAY_MS;
     node->etcd.grace_end_runtime = ETCD_GRACE_MS;
     node->self.incarnation = random_id();
     directory_open(flags->data_path);
@@ -10758,9 +10776,9 @@ static void node_start(char **argv) {
 /* Handle a message from another node. Return false if the link must be
  * closed. */
 static bool handle_message(struct conn *link, const struct message *message) {
-    /* The sender expects a member at our address; see node_may_found(). */
+    /* The sender expects a member at our address; see node_may_bootstrap(). */
     if (node->view == NULL) {
-        node->planner.found_after = node->now + FOUND_QUIET_MS;
+        node->planner.bootstrap_after = node->now + BOOTSTRAP_QUIET_MS;
         return false;
     }
     if (message->protocol != PEER_PROTOCOL) {
@@ -11058,7 +11076,6 @@ static void loop_serve(struct loop *loop) {
         bool is_client = conn->kind == CONN_CLIENT;
 
         if (is_client && now_ms() >= deadline) {
-
             loop->scheduled[deferred_count++] = conn;
         } else if (is_client && client_step(conn)) {
             /* Move it to the back of the queue. */

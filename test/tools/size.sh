@@ -18,6 +18,7 @@ Heartbeats and leases
 Replication
 Compaction
 Reconfiguration
+etcd
 Request processing'
 
 # A token is a string, a character constant, a name or number, an operator of
