@@ -10,8 +10,12 @@
 #define SEPARATOR       '\f'
 #define PARTITION_COUNT 4
 #define FIRST_VIEW      10
-#define PEER_ID         0x99 /* The peer's directory id and incarnation. */
-#define CALL_TICKS_MAX  (2 * ETCD_POLL_MS / TICK_MS)
+
+#define CALL_TICKS_MAX (2 * ETCD_POLL_MS / TICK_MS)
+
+/* The peer's directory id and incarnation. The number is lower than the node's
+ * incarnation, so the node waits for the peer to open the data link. */
+#define PEER_ID 1
 
 enum start_mode { START_EXTERNAL, START_JOIN, START_FOUNDER, START_MODES };
 
@@ -69,8 +73,8 @@ static struct slice sample_view(unsigned number, unsigned generation,
     struct buf text = {0};
     bool runs_etcd = generation != 0;
 
-    buf_printf(&text, "estoraje 3 1 2 3 2 %d %u\ngeneration %u\n",
-               PARTITION_COUNT, number, generation);
+    buf_printf(&text, "estoraje 3 %" PRIx64 " 2 3 2 %d %u\ngeneration %u\n",
+               node->cluster.id, PARTITION_COUNT, number, generation);
     buf_printf(&text,
                "node 0 %" PRIx64 " %" PRIx64
                " node1 127.0.0.1 8000 9000 a Ready 2379 %d\n",
@@ -90,6 +94,7 @@ static void exercise_view(void) {
     send_request("GET", "/_nodes/key");
     send_request("PUT", "/key");
     send_request("GET", "/?list");
+    send_request("DELETE", "/_nodes/delete/peer");
     run_ticks(2);
 }
 

@@ -10,7 +10,7 @@
 #define TEN_BYTES   "0123456789"
 #define FIFTY_BYTES TEN_BYTES TEN_BYTES TEN_BYTES TEN_BYTES TEN_BYTES
 #define HOST_LINE   " HTTP/1.1\r\nHost: a\r\n"
-#define FIRST_ETAG  "\"0000000700000001\""
+#define FIRST_ETAG  "\"0000001600000001\""
 
 static void http_send_input(struct slice input) {
     size_t piece_len = input.len;

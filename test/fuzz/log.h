@@ -1,17 +1,29 @@
 /*
- * log.h - The input is the log file of a standalone node.
+ * log.h - The input is a log file.
  *
  * We run -dump on the file, and start the node, which may refuse to start.
- * After -salvage, the node must start and serve requests.
+ * After -salvage, the node must start. The first byte of the input chooses
+ * between a standalone node and a member of a cluster.
  */
 
-#define LOG_FLAGS "-partitions 1"
-#define LOG_NAME  "000.log"
+#define LOG_NAME "000.log"
+
+static bool is_log_replicated;
+
+static void log_start_node(void) {
+    if (is_log_replicated)
+        start_cluster_node(START_EXTERNAL);
+    else
+        start_node("-partitions 1");
+    run_ticks(3);
+}
 
 static void log_create_directory(struct slice unused) {
     (void)unused;
-    start_node(LOG_FLAGS);
-    run_ticks(3);
+    log_start_node();
+    if (is_log_replicated)
+        etcd_respond_with_view(
+            sample_view(FIRST_VIEW, 0, "Ready", SAMPLE_SETS));
 }
 
 static void log_run_dump(struct slice unused) {
@@ -30,8 +42,7 @@ static void log_run_salvage(struct slice unused) {
 static void log_run_node(struct slice unused) {
     (void)unused;
     machine.may_exit = true;
-    start_node(LOG_FLAGS);
-    run_ticks(3);
+    log_start_node();
     machine.may_exit = false;
     send_request("GET", "/small");
     send_request("GET", "/large");
@@ -42,6 +53,10 @@ static void log_run_node(struct slice unused) {
 }
 
 static void log_fuzz(struct slice input) {
+    if (input.len == 0)
+        return;
+    is_log_replicated = input.data[0] % 2 == 1;
+    input = slice_skip(input, 1);
     run_process(log_create_directory, empty_slice);
     write_file(LOG_NAME, input);
     run_process(log_run_dump, empty_slice);
@@ -58,13 +73,17 @@ static void log_fuzz(struct slice input) {
 /* In these seeds, the first few records are synced and the others are not. */
 static void log_add_seeds(struct slice unused) {
     const uint64_t first_version = ((uint64_t)1 << COUNTER_BITS) + 1;
-    struct buf seed = {0};
 
     log_create_directory(unused);
     struct log *log = &node->partitions[0].log;
     log->synced_version = first_version + 2;
     log_write_header(log);
-    file_read_at(log->fd, buf_extend(&seed, LOG_HEADER_SIZE), LOG_HEADER_SIZE,
-                 0);
-    add_sample_records(&seed, first_version, record_encode);
+    for (uint8_t mode = 0; mode < 2; mode++) {
+        struct buf seed = {0};
+
+        buf_add(&seed, &mode, 1);
+        file_read_at(log->fd, buf_extend(&seed, LOG_HEADER_SIZE),
+                     LOG_HEADER_SIZE, 0);
+        add_sample_records(&seed, first_version, record_encode);
+    }
 }

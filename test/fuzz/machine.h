@@ -30,12 +30,13 @@
 #define FIRST_SOCKET_FD 100000 /* Sockets are only numbers, from here on. */
 #define SIDECAR_PID     100000 /* No process is ever started or signaled. */
 #define RANDOM_FD       99999
+#define RANDOM_START    16
 #define OPEN_FILES_MAX  32
 #define ALLOCATIONS_MAX 100000
 
 static struct {
     uint64_t now_ms;
-    uint64_t last_random_number;
+    uint64_t random_count;
     int next_socket_fd;
     int ended_socket_fd; /* recv() reports the end of this socket's input. */
     bool is_verbose;
@@ -161,14 +162,14 @@ static int fake_open(const char *path, int flags, ...) {
     return open(path, flags, 0600);
 }
 
-/* The server's random numbers are 1, 2, 3 and so on, which a fuzzer can
- * guess. */
+/* The server's random numbers count up from RANDOM_START, so that a fuzzer can
+ * guess them. */
 static ssize_t fake_read(int fd, void *buffer, size_t size) {
     if (fd != RANDOM_FD)
         return read(fd, buffer, size);
-    machine.last_random_number++;
-    memcpy(buffer, &machine.last_random_number, sizeof(uint64_t));
-    return sizeof(uint64_t);
+    uint64_t number = RANDOM_START + machine.random_count++;
+    memcpy(buffer, &number, sizeof number);
+    return sizeof number;
 }
 
 /* A fuzzer cannot guess checksums, so here every correct checksum is 0. Only

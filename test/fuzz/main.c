@@ -88,7 +88,7 @@ int LLVMFuzzerInitialize(int *argc, char ***argv) {
 }
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t len) {
-    machine.last_random_number = 0;
+    machine.random_count = 0;
     enter_data_directory();
     target->fuzz((struct slice){data, len});
     leave_data_directory();
