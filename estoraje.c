@@ -7517,6 +7517,8 @@ static void view_step(struct etcd *etcd) {
         etcd_start_call(etcd, CALL_DISCOVER, &etcd->join_node, "");
         return;
     }
+    if (etcd->server_count == 0)
+        return; /* The view is faulty, and names no etcd member. */
     if (etcd_propose(etcd, &node->planner.proposal))
         return;
     if (etcd->call == CALL_NONE && node->now >= etcd->next_poll_at)

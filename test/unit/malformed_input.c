@@ -32,6 +32,16 @@ static void test_unknown_member_status_is_rejected(void **state) {
     assert_null(parse_view_with_status("Sleeping"));
 }
 
+/* A view can name a generation of etcd, but no member that runs it. */
+static void test_etcd_without_members_is_not_called(void **state) {
+    static struct node local_node;
+
+    (void)state;
+    node = &local_node;
+    view_step(&node->etcd);
+    assert_int_equal(node->etcd.call, CALL_NONE);
+}
+
 static void test_malformed_result_does_not_repeat_a_write(void **state) {
     static struct node local_node;
     struct conn client = {.kind = CONN_CLIENT};
@@ -215,6 +225,7 @@ static void test_truncated_write_is_not_acknowledged(void **state) {
 int main(void) {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(test_unknown_member_status_is_rejected),
+        cmocka_unit_test(test_etcd_without_members_is_not_called),
         cmocka_unit_test(test_malformed_result_does_not_repeat_a_write),
         cmocka_unit_test(test_reused_epoch_resets_the_partition),
         cmocka_unit_test(test_unknown_identity_state_is_rejected),
