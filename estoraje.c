@@ -505,7 +505,7 @@ enum http_method {
  * text that was parsed. The slice of an absent header has a NULL pointer. */
 struct http {
     enum http_method method;
-    uint64_t minor_version; /* The x in HTTP/1.x. */
+    bool is_http_1_0; /* Any later HTTP/1.x is treated as HTTP/1.1. */
     struct slice request_line;
     struct slice path, query; /* Without the leading "/" and the "?". */
     struct slice host, connection, expect, authorization, origin;
@@ -1096,8 +1096,10 @@ static uint64_t get64(const uint8_t *p) {
     return (uint64_t)get32(p) | (uint64_t)get32(p + 4) << 32;
 }
 
-/* Store the low `size` bytes of a value. */
+/* Store the low `size` bytes of a value. Unrolling the loop lets the compiler
+ * reduce it to a single store. */
 static void put_bytes(uint8_t *p, uint64_t value, unsigned size) {
+#pragma GCC unroll 8
     for (unsigned i = 0; i < size; i++)
         p[i] = (uint8_t)(value >> 8 * i);
 }
@@ -1716,10 +1718,10 @@ static bool record_has_valid_lengths(const struct record *record) {
     return false;
 }
 
-/* Decode and verify a record's prefix, which is everything before the value.
- * record->value may extend beyond the input. Return false if the prefix is
- * incomplete or corrupt. */
-static bool record_decode_prefix(struct slice input, struct record *record) {
+/* Decode a record's prefix, which is everything before the value, without
+ * verifying it. record->value may extend beyond the input. Return false if the
+ * prefix is incomplete. */
+static bool record_parse(struct slice input, struct record *record) {
     const uint8_t *header = input.data;
 
     if (input.len < RECORD_HEADER_SIZE)
@@ -1737,8 +1739,14 @@ static bool record_decode_prefix(struct slice input, struct record *record) {
     record->content_type = (struct slice){key + key_len, type_len};
     record->value = (struct slice){header + prefix_len, get32(header + 24)};
     record->encoded = (struct slice){header, prefix_len + record->value.len};
-    return record_has_valid_lengths(record) &&
-           get64(header) == record_checksum(record);
+    return true;
+}
+
+/* Decode and verify a record's prefix. Return false if the prefix is incomplete
+ * or corrupt. */
+static bool record_decode_prefix(struct slice input, struct record *record) {
+    return record_parse(input, record) && record_has_valid_lengths(record) &&
+           get64(input.data) == record_checksum(record);
 }
 
 /* Decode and verify a whole record. Return false if it is incomplete or
@@ -2162,13 +2170,13 @@ static bool log_read(struct log *log, const struct index_entry *entry,
                      enum scan_depth depth, struct record *record) {
     struct scan scan = scan_begin(log, entry->offset);
 
-    /* Fill the buffer first, so that a single pread() is enough. */
     scan.end = entry->offset + entry->size;
-    scan_peek(&scan, depth == WHOLE_RECORD ? entry->size : RECORD_PREFIX_MAX);
-    if (scan_next(&scan, depth, record))
-        return true;
-    log_mark_corrupt(log, entry->offset);
-    return false;
+    bool is_valid = depth == WHOLE_RECORD
+                        ? record_decode(scan_peek(&scan, entry->size), record)
+                        : scan_next(&scan, PREFIX_ONLY, record);
+    if (!is_valid)
+        log_mark_corrupt(log, entry->offset);
+    return is_valid;
 }
 
 /* Return the version of an entry's record, or 0 if the record is corrupt. */
@@ -2790,12 +2798,10 @@ static enum http_method http_parse_method(struct slice name) {
  * Bytes above 127 are accepted in the URL, because curl sends them as they were
  * typed. */
 static bool http_parse_request_line(struct slice line, struct http *http) {
-    struct slice method, target, major_version;
+    struct slice method, target;
 
     http->request_line = line;
-    if (!slice_split(&line, ' ', &method) ||
-        !slice_split(&line, ' ', &target) ||
-        !slice_split(&line, '.', &major_version))
+    if (!slice_split(&line, ' ', &method) || !slice_split(&line, ' ', &target))
         return false;
     if (!slice_is_word(method, HTTP_TOKEN_CHARS) ||
         !slice_starts_with(target, "/"))
@@ -2806,8 +2812,10 @@ static bool http_parse_request_line(struct slice line, struct http *http) {
     http->method = http_parse_method(method);
     http->query = slice_skip(target, strlen("/"));
     slice_next(&http->query, '?', &http->path);
-    return slice_equals(major_version, "HTTP/1") && line.len == 1 &&
-           slice_to_number(line, 10, &http->minor_version);
+    http->is_http_1_0 = slice_equals(line, "HTTP/1.0");
+    return line.len == strlen("HTTP/1.x") &&
+           slice_starts_with(line, "HTTP/1.") &&
+           isdigit(line.data[line.len - 1]);
 }
 
 /* Return the field that stores a header, or NULL if we ignore that header. */
@@ -2862,7 +2870,7 @@ static enum error http_parse_header(struct slice line, struct http *http) {
 
 /* Work out how the body is framed and whether the connection stays open. */
 static enum error http_interpret_headers(struct http *http) {
-    bool is_http_1_0 = http->minor_version == 0;
+    bool is_http_1_0 = http->is_http_1_0;
     bool has_length = http->content_length.data != NULL;
 
     http->is_chunked = http->transfer_encoding.data != NULL;
@@ -7690,9 +7698,9 @@ static void write_payload_encode(struct buf *out,
     record_encode(out, &payload->record);
 }
 
-/* Decode a payload, and return false if it is malformed. We verify the value
+/* Decode a payload, and return false if it is malformed. We verify the record
  * only if it has crossed the network. Otherwise this process has just computed
- * the value's checksum. */
+ * the record's checksums. */
 static bool write_payload_decode(struct slice body, bool is_from_peer,
                                  struct write_payload *payload) {
     struct record *record = &payload->record;
@@ -7701,7 +7709,7 @@ static bool write_payload_decode(struct slice body, bool is_from_peer,
         !slice_split(&body, '\n', &payload->if_none_match))
         return false;
     return is_from_peer ? record_decode(body, record)
-                        : record_decode_prefix(body, record);
+                        : record_parse(body, record);
 }
 
 /* Check a write's preconditions against the key's newest record. `entry` is
@@ -8286,33 +8294,30 @@ static void handle_result(struct conn *link, const struct message *message) {
 
 /* Return a status followed by its reason phrase. */
 static const char *status_with_reason(unsigned status) {
-    /* The most frequent statuses come first. */
-    static const char *const texts[] = {"200 OK",
-                                        "204 No Content",
-                                        "201 Created",
-                                        "404 Not Found",
-                                        "202 Accepted",
-                                        "206 Partial Content",
-                                        "304 Not Modified",
-                                        "400 Bad Request",
-                                        "403 Forbidden",
-                                        "405 Method Not Allowed",
-                                        "409 Conflict",
-                                        "412 Precondition Failed",
-                                        "413 Content Too Large",
-                                        "414 URI Too Long",
-                                        "415 Unsupported Media Type",
-                                        "416 Range Not Satisfiable",
-                                        "431 Request Header Fields Too Large",
-                                        "501 Not Implemented",
-                                        "503 Service Unavailable",
-                                        "504 Gateway Timeout",
-                                        "507 Insufficient Storage"};
+    static const char *const texts[STATUS_LIMIT] = {
+        [200] = "200 OK",
+        [201] = "201 Created",
+        [202] = "202 Accepted",
+        [204] = "204 No Content",
+        [206] = "206 Partial Content",
+        [304] = "304 Not Modified",
+        [400] = "400 Bad Request",
+        [403] = "403 Forbidden",
+        [404] = "404 Not Found",
+        [405] = "405 Method Not Allowed",
+        [409] = "409 Conflict",
+        [412] = "412 Precondition Failed",
+        [413] = "413 Content Too Large",
+        [414] = "414 URI Too Long",
+        [415] = "415 Unsupported Media Type",
+        [416] = "416 Range Not Satisfiable",
+        [431] = "431 Request Header Fields Too Large",
+        [501] = "501 Not Implemented",
+        [503] = "503 Service Unavailable",
+        [504] = "504 Gateway Timeout",
+        [507] = "507 Insufficient Storage"};
 
-    for (size_t i = 0; i < ARRAY_LENGTH(texts); i++)
-        if (strtoul(texts[i], NULL, 10) == status)
-            return texts[i];
-    return "500 Internal Server Error";
+    return texts[status] != NULL ? texts[status] : "500 Internal Server Error";
 }
 
 /* ---- Web pages.
@@ -8394,7 +8399,7 @@ static void response_send_headers(struct conn *conn, unsigned status,
     }
     if (!http->is_keep_alive)
         buf_add_text(out, "\r\nConnection: close");
-    else if (http->minor_version == 0)
+    else if (http->is_http_1_0)
         buf_add_text(out, "\r\nConnection: keep-alive");
     buf_add_text(out, "\r\n");
     buf_add_slice(out, buf_slice(&conn->client.response_headers));
@@ -9335,7 +9340,8 @@ static bool route_parse_url(struct client *client) {
         buf_add_slice(key, slice_skip(parameter, strlen(KEY_PARAMETER)));
         return percent_decode(key, URL_QUERY);
     }
-    if (!percent_decode(key, URL_PATH))
+    bool has_escape = key->len > 0 && memchr(key->data, '%', key->len) != NULL;
+    if (has_escape && !percent_decode(key, URL_PATH))
         return false;
     client->route = route_find(&client->http, buf_slice(key));
     return true;
@@ -9592,7 +9598,7 @@ static void respond_value(struct conn *conn, struct slice encoded) {
     struct buf *headers = &client->response_headers;
     struct record record;
 
-    if (!record_decode_prefix(encoded, &record))
+    if (!record_parse(encoded, &record))
         panic("a verified record is invalid");
     bool is_large = record.kind == RECORD_MANIFEST;
     uint64_t size = is_large ? manifest_decode(&record).size : record.value.len;
