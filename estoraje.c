@@ -563,7 +563,7 @@ struct client {
     struct buf key;
 
     /* Its body, of which we hold at most CHUNK_SIZE bytes at a time. */
-    size_t body_bytes;       /* Decoded, at the front of the input buffer. */
+    struct buf body;         /* Without the framing of HTTP chunks. */
     uint64_t expected_bytes; /* Still to come in the body or its HTTP chunk. */
     bool is_body_complete;
     uint64_t held_since; /* 0 unless it is waiting for our startup. */
@@ -7610,8 +7610,7 @@ struct result {
 /* These are defined in "Large values" and "Clients". */
 static bool upload_can_continue(const struct log *log,
                                 const struct record *record);
-static struct slice client_encode_request(const struct conn *conn,
-                                          struct buf *out);
+static struct slice client_encode_request(const struct client *client);
 static void client_handle_result(struct conn *conn,
                                  const struct result *result);
 
@@ -7914,7 +7913,7 @@ static void request_forward(struct request *request, unsigned slot) {
                               .request_id = forwarding->id};
     message.request.kind = request->kind;
     message.request.target = request->target;
-    message.body = client_encode_request(request->origin, &node->write_buffer);
+    message.body = client_encode_request(&request->origin->client);
     message_send(link, &message);
 }
 
@@ -7977,10 +7976,9 @@ static void request_execute(struct partition *partition,
         partition_is_transferring_leadership(partition))
         return;
 
-    struct slice body =
-        request->is_from_peer
-            ? request->origin_body
-            : client_encode_request(request->origin, &node->write_buffer);
+    struct slice body = request->is_from_peer
+                            ? request->origin_body
+                            : client_encode_request(&request->origin->client);
     request->outcome = (struct request_outcome){
         .log_generation = partition->log.generation,
         .truncation_count = partition->truncation_count};
@@ -8407,13 +8405,6 @@ static void response_send_headers(struct conn *conn, unsigned status,
     buf_add_text(out, "\r\n");
 }
 
-/* Discard the part of the request body that is in the input buffer. */
-static void client_consume_body(struct conn *conn) {
-    conn->in.consumed += conn->client.body_bytes;
-    conn->client.body_bytes = 0;
-    buf_shrink(&conn->in);
-}
-
 /* The whole response has been queued. Get ready for the next request. */
 static void client_end_request(struct conn *conn) {
     struct client *client = &conn->client;
@@ -8426,7 +8417,8 @@ static void client_end_request(struct conn *conn) {
     client->value_offset = 0;
     client->response_headers.len = 0;
     buf_free(&client->response_body);
-    client_consume_body(conn);
+    client->body.consumed = client->body.len;
+    buf_shrink(&client->body);
 }
 
 /* Send the response that has been prepared, and end the request. */
@@ -8672,7 +8664,7 @@ static void leader_drop_orphans(struct partition *partition) {
 static bool client_is_at_chunk(const struct client *client) {
     if (client->upload_id == 0)
         return false;
-    return client->state == CLIENT_DOWNLOAD || client->body_bytes > 0;
+    return client->state == CLIENT_DOWNLOAD || client->body.len > 0;
 }
 
 /* Build the key of the chunk that a client is at in `storage`, and return
@@ -8722,9 +8714,9 @@ static void upload_encode_write(struct buf *out, const struct client *client,
 }
 
 /* A chunk has been committed. Make space for the next one. */
-static void upload_handle_chunk_stored(struct conn *conn) {
-    conn->client.value_offset += conn->client.body_bytes;
-    client_consume_body(conn);
+static void upload_handle_chunk_stored(struct client *client) {
+    client->value_offset += client->body.len;
+    client->body.len = 0;
 }
 
 /* Send a chunk that has been read. If it could not be read, it is too late for
@@ -9437,10 +9429,10 @@ static enum error route_request(struct client *client) {
 /* ---- Starting requests. */
 
 /* Return the body of the client's current request, as the executing node needs
- * it. For a write, this encodes a struct write_payload in `out`. */
-static struct slice client_encode_request(const struct conn *conn,
-                                          struct buf *out) {
-    const struct client *client = &conn->client;
+ * it. For a write, this encodes a struct write_payload in
+ * node->write_buffer. */
+static struct slice client_encode_request(const struct client *client) {
+    struct buf *out = &node->write_buffer;
     const struct http *http = &client->http;
 
     if (client->state == CLIENT_LISTING)
@@ -9454,8 +9446,7 @@ static struct slice client_encode_request(const struct conn *conn,
         .record = {.kind = RECORD_TOMBSTONE, .key = buf_slice(&client->key)}};
     if (http_has_value(http)) {
         payload.record.kind = RECORD_VALUE;
-        payload.record.value =
-            (struct slice){buf_slice(&conn->in).data, client->body_bytes};
+        payload.record.value = buf_slice(&client->body);
 
         /* curl -d sends this type whatever the data is, so we ignore it. */
         if (!http_has_media_type(http, "application/x-www-form-urlencoded"))
@@ -9495,7 +9486,7 @@ static void client_start_key_request(struct conn *conn) {
         .kind = http_is_read(&client->http) ? REQUEST_READ : REQUEST_WRITE,
         .partition_id = ring_partition(hash.primary, node->partition_count),
         .target.hash = hash,
-        .is_bulk = client->body_bytes > BULK_MIN_BYTES,
+        .is_bulk = client->body.len > BULK_MIN_BYTES,
         .origin = conn};
 
     large_value_prepare_request(client, &request);
@@ -9646,7 +9637,7 @@ static void client_handle_result(struct conn *conn,
     } else if (client->state == CLIENT_LISTING) {
         listing_add_result(client, result);
     } else if (client_is_at_chunk(client)) {
-        upload_handle_chunk_stored(conn);
+        upload_handle_chunk_stored(client);
     } else if (http_is_read(&client->http) && result->status == 200) {
         respond_value(conn, result->body);
     } else {
@@ -9733,63 +9724,46 @@ static void client_execute(struct conn *conn) {
 
 /* Return true if we need more of the body before we can execute anything. */
 static bool client_needs_body(const struct client *client) {
-    return !client->is_body_complete && client->body_bytes < CHUNK_SIZE;
+    return !client->is_body_complete && client->body.len < CHUNK_SIZE;
 }
 
-/* Move body bytes from `raw` to the end of the decoded part of the body, which
- * is at the front of the same buffer. */
-static void body_take_data(struct conn *conn, struct slice *raw) {
-    struct client *client = &conn->client;
-    size_t space = CHUNK_SIZE - client->body_bytes;
-    size_t len = (size_t)min(min(raw->len, client->expected_bytes), space);
-    uint8_t *body_end = conn->in.data + conn->in.consumed + client->body_bytes;
-
-    memmove(body_end, raw->data, len);
-    *raw = slice_skip(*raw, len);
-    client->body_bytes += len;
-    client->expected_bytes -= len;
-    client->is_body_complete =
-        client->expected_bytes == 0 && !client->http.is_chunked;
-}
-
-/* Decode as much of the body as has arrived, up to CHUNK_SIZE bytes. Decoding
- * happens in place, by removing the framing from the input buffer. */
-static enum error client_read_body(struct conn *conn) {
-    struct client *client = &conn->client;
-    struct slice raw = slice_skip(buf_slice(&conn->in), client->body_bytes);
-
+/* Move as much of the body as has arrived from the input buffer to
+ * client->body, until that buffer holds CHUNK_SIZE bytes. */
+static enum error client_read_body(struct client *client, struct buf *in) {
     while (client_needs_body(client)) {
-        uint64_t received_bytes = client->value_offset + client->body_bytes;
+        uint64_t received_bytes = client->value_offset + client->body.len;
+        struct slice input = buf_slice(in);
 
         if (client->expected_bytes > node->flags.max_value - received_bytes)
             return ERR_VALUE_TOO_LARGE;
-        if (raw.len == 0)
+        if (input.len == 0)
             break;
         if (client->expected_bytes > 0) {
-            body_take_data(conn, &raw);
+            size_t space = CHUNK_SIZE - client->body.len;
+            size_t len =
+                (size_t)min(min(input.len, client->expected_bytes), space);
+
+            buf_add(&client->body, input.data, len);
+            in->consumed += len;
+            client->expected_bytes -= len;
+            client->is_body_complete =
+                client->expected_bytes == 0 && !client->http.is_chunked;
             continue;
         }
 
         /* The body is chunked, and the next HTTP chunk begins here. */
-        struct slice rest = raw;
         uint64_t size;
         enum parse_result result =
-            http_chunk_parse_header(&rest, received_bytes == 0, &size);
-        if (result == PARSE_INCOMPLETE && raw.len <= HEADERS_MAX)
+            http_chunk_parse_header(&input, received_bytes == 0, &size);
+        if (result == PARSE_INCOMPLETE && buf_pending(in) <= HEADERS_MAX)
             break;
         if (result != PARSE_COMPLETE)
             return ERR_BAD_HTTP_CHUNK;
-        raw = rest;
+        in->consumed = in->len - input.len;
         client->expected_bytes = size;
         client->is_body_complete = size == 0;
     }
-
-    /* Close the gap that the framing has left. */
-    size_t body_end = conn->in.consumed + client->body_bytes;
-    if (body_end + raw.len < conn->in.len) {
-        memmove(conn->in.data + body_end, raw.data, raw.len);
-        conn->in.len = body_end + raw.len;
-    }
+    buf_shrink(in);
     return ERR_NONE;
 }
 
@@ -9827,7 +9801,7 @@ static bool client_read_headers(struct conn *conn) {
     /* We reject the request. We can keep the connection if the whole body has
      * already arrived. But if the client is waiting for 100 Continue, we cannot
      * know whether the bytes that follow are the body. */
-    client_read_body(conn);
+    client_read_body(client, &conn->in);
     if (client->http.expects_continue)
         client->http.is_keep_alive = false;
     respond_error(conn, error, "");
@@ -9851,7 +9825,7 @@ static bool client_hold_during_startup(struct client *client) {
  * false if the client has to wait. */
 static bool client_step_body(struct conn *conn) {
     struct client *client = &conn->client;
-    enum error error = client_read_body(conn);
+    enum error error = client_read_body(client, &conn->in);
 
     if (error != ERR_NONE) {
         respond_size_error(conn, error, node->flags.max_value);
@@ -11046,6 +11020,7 @@ static void conn_free(struct conn *conn) {
     buf_free(&conn->out);
     buf_free(&conn->client.headers);
     buf_free(&conn->client.key);
+    buf_free(&conn->client.body);
     buf_free(&conn->client.response_headers);
     buf_free(&conn->client.response_body);
     free(conn);
@@ -11145,7 +11120,7 @@ static void conns_check_timeouts(struct loop *loop) {
 static size_t client_buffer_bytes(const struct conn *conn) {
     if (conn->kind != CONN_CLIENT || conn->is_dead)
         return 0;
-    return conn->in.capacity + conn->out.capacity +
+    return conn->in.capacity + conn->out.capacity + conn->client.body.capacity +
            conn->client.response_body.capacity;
 }
 
