@@ -440,13 +440,12 @@ enum error {
     ERR_BAD_REQUEST_LINE,
     ERR_BAD_HEADER,
     ERR_DUPLICATE_HEADER,
-    ERR_BAD_HOST,
+    ERR_MISSING_HOST,
     ERR_BAD_LENGTH,
     ERR_TRANSFER_ENCODING,
     ERR_BAD_HTTP_CHUNK,
 
     /* The request does not fit the API. */
-    ERR_UNKNOWN_METHOD,
     ERR_UNSUPPORTED_METHOD,
     ERR_FORBIDDEN_ORIGIN,
     ERR_RESERVED_PATH,
@@ -497,8 +496,7 @@ enum http_method {
     HTTP_POST,
     HTTP_DELETE,
     HTTP_OPTIONS,
-    HTTP_UNSUPPORTED, /* A standard method that we do not implement. */
-    HTTP_UNKNOWN
+    HTTP_UNSUPPORTED /* Any other method. */
 };
 
 /* A parsed request line and the headers that we use. The slices point into the
@@ -867,7 +865,6 @@ struct loop {
 
 struct stats {
     uint64_t responses[STATUS_LIMIT]; /* By HTTP status. */
-    uint64_t longest_iteration_ms, longest_iteration_at;
     uint64_t next_mismatch_warning_at;
 };
 
@@ -1336,8 +1333,8 @@ static const struct {
     [ERR_BAD_HEADER] = {400, "malformed header; expected Name: value"},
     [ERR_DUPLICATE_HEADER] = {400,
                               "a header appears twice; send each header once"},
-    [ERR_BAD_HOST] =
-        {400, "the Host header is missing or malformed; send Host: HOST:PORT"},
+    [ERR_MISSING_HOST] = {400,
+                          "the Host header is missing; send Host: HOST:PORT"},
     [ERR_BAD_LENGTH] =
         {400, "the length of the body is unclear; send either a decimal "
               "Content-Length or, in HTTP/1.1, Transfer-Encoding"},
@@ -1347,8 +1344,6 @@ static const struct {
     [ERR_BAD_HTTP_CHUNK] = {400, "malformed chunked body; each chunk must be a "
                                  "hexadecimal size, CR LF, the data and CR LF"},
 
-    [ERR_UNKNOWN_METHOD] =
-        {501, "unknown method; use GET, HEAD, PUT, POST or DELETE"},
     [ERR_UNSUPPORTED_METHOD] = {405, "this method is not supported; use a "
                                      "method that the Allow header lists"},
     [ERR_FORBIDDEN_ORIGIN] = {403,
@@ -2692,9 +2687,8 @@ static void recovery_step(void) {
  * a second request inside the first.
  */
 
-/* The punctuation that is allowed in each kind of text. */
+/* The punctuation that is allowed in a method and in the name of a header. */
 #define HTTP_TOKEN_CHARS "!#$%&'*+-.^_`|~"
-#define HTTP_HOST_CHARS  "-._~:[]"
 
 #define ETAG_DIGITS        16 /* An ETag is a version, in hexadecimal. */
 #define ETAG_LENGTH        18 /* The digits and their quotes. */
@@ -2788,10 +2782,7 @@ static enum http_method http_parse_method(struct slice name) {
     for (unsigned method = 0; method < ARRAY_LENGTH(names); method++)
         if (slice_equals(name, names[method]))
             return method;
-    if (slice_equals(name, "PATCH") || slice_equals(name, "TRACE") ||
-        slice_equals(name, "CONNECT"))
-        return HTTP_UNSUPPORTED;
-    return HTTP_UNKNOWN;
+    return HTTP_UNSUPPORTED;
 }
 
 /* Parse "METHOD /path?query HTTP/1.x". Return false if the line is malformed.
@@ -2853,18 +2844,17 @@ static struct slice *http_header_field(struct http *http, struct slice name) {
 static enum error http_parse_header(struct slice line, struct http *http) {
     struct slice name;
 
-    if (!slice_split(&line, ':', &name) ||
-        !slice_is_word(name, HTTP_TOKEN_CHARS))
+    if (!slice_split(&line, ':', &name))
         return ERR_BAD_HEADER;
     struct slice *field = http_header_field(http, name);
     if (field == NULL)
-        return ERR_NONE;
+        return slice_is_word(name, HTTP_TOKEN_CHARS) ? ERR_NONE
+                                                     : ERR_BAD_HEADER;
 
-    /* Only Connection may be repeated, and any "close" in it takes effect. */
+    /* Only Connection may be repeated, and then its last value counts. */
     if (field->data != NULL && field != &http->connection)
         return ERR_DUPLICATE_HEADER;
-    if (!comma_list_contains(*field, "close"))
-        *field = slice_trim(line);
+    *field = slice_trim(line);
     return ERR_NONE;
 }
 
@@ -2883,9 +2873,7 @@ static enum error http_interpret_headers(struct http *http) {
         !slice_equals_nocase(http->transfer_encoding, "chunked"))
         return ERR_TRANSFER_ENCODING;
     if (http->host.data == NULL && !is_http_1_0)
-        return ERR_BAD_HOST;
-    if (http->host.len > 0 && !slice_is_word(http->host, HTTP_HOST_CHARS))
-        return ERR_BAD_HOST;
+        return ERR_MISSING_HOST;
 
     http->expects_continue =
         !is_http_1_0 && comma_list_contains(http->expect, "100-continue");
@@ -2945,15 +2933,11 @@ http_chunk_parse_header(struct slice *input, bool is_first, uint64_t *size) {
     if (*size > 0)
         return PARSE_COMPLETE;
 
-    /* We check the syntax of the trailer headers, but do not use them. */
-    struct http ignored = {0};
-    for (;;) {
+    /* Skip the trailer headers, which end with an empty line. */
+    do
         result = line_next(input, &line);
-        if (result != PARSE_COMPLETE || line.len == 0)
-            return result;
-        if (http_parse_header(line, &ignored) != ERR_NONE)
-            return PARSE_INVALID;
-    }
+    while (result == PARSE_COMPLETE && line.len > 0);
+    return result;
 }
 
 /* ---- Keys in URLs.
@@ -3093,23 +3077,11 @@ static bool listing_parse_query(struct listing *listing, struct buf *prefix,
 
 /* ---- Preconditions and ranges. */
 
-/* Return true if an If-Match or If-None-Match header is absent or well-formed
- * (RFC 9110, section 8.8.3). */
+/* Return false if an If-Match or If-None-Match header is empty or lacks quotes,
+ * which are the usual mistakes. Any other malformed tag never matches. */
 static bool etag_list_is_valid(struct slice list) {
-    struct slice tag;
-
-    if (list.data != NULL && list.len == 0)
-        return false;
-    while (comma_list_next(&list, &tag)) {
-        if (tag.len == 0 || slice_equals(tag, "*"))
-            continue;
-        bool has_closing_quote = slice_strip_last(&tag, '"');
-        bool has_opening_quote =
-            slice_starts_with(tag, "\"") || slice_starts_with(tag, "W/\"");
-        if (!has_opening_quote || !has_closing_quote)
-            return false;
-    }
-    return true;
+    return list.data == NULL || slice_equals(list, "*") ||
+           memchr(list.data, '"', list.len) != NULL;
 }
 
 /* If-Match compares strongly, so a tag with the prefix W/ never matches.
@@ -8796,6 +8768,21 @@ static void render_health(struct buf *out) {
     buf_add_text(out, "ok\n");
 }
 
+/* Render a list by calling `render` for each member. */
+static void render_members(struct buf *out,
+                           void (*render)(struct buf *, unsigned slot)) {
+    for (unsigned slot = 0; slot < NODES_MAX; slot++)
+        if (member_exists(&node->view->members[slot]))
+            render(out, slot);
+}
+
+/* Every element of a JSON array is rendered with a comma after it. Replace the
+ * last comma with `end`. The array must not be empty. */
+static void json_end_array(struct buf *out, const char *end) {
+    out->len--;
+    buf_add_text(out, end);
+}
+
 static void render_etcd_urls(struct buf *out) {
     for (unsigned i = 0; i < node->etcd.server_count; i++) {
         const struct endpoint *endpoint = &node->etcd.servers[i].endpoint;
@@ -8846,9 +8833,7 @@ static void render_node_problem(struct buf *out, unsigned slot) {
 static void render_ready(struct buf *out) {
     buf_add_text(out, "ready\n");
     render_etcd_problems(out);
-    for (unsigned slot = 0; slot < NODES_MAX; slot++)
-        if (member_exists(&node->view->members[slot]))
-            render_node_problem(out, slot);
+    render_members(out, render_node_problem);
 }
 
 /* Return a member's status as clients see it. */
@@ -8862,9 +8847,7 @@ static const char *member_public_status(unsigned slot) {
 }
 
 static void render_member_status(struct buf *out, unsigned slot) {
-    static const char *const health_names[] = {[HEALTH_FAILED] = "failed",
-                                               [HEALTH_SLOW] = "slow",
-                                               [HEALTH_GOOD] = "good"};
+
     const struct member *member = &node->view->members[slot];
     const struct node_report *report = &node->peers[slot].report;
     unsigned replica_count = 0, leader_count = 0;
@@ -8880,12 +8863,12 @@ static void render_member_status(struct buf *out, unsigned slot) {
     buf_printf(out,
                "{\"name\":\"%s\",\"host\":\"%s:%u\",\"peer\":\"%s:%u\","
                "\"zone\":\"%s\",\"status\":\"%s\",\"alive\":%s,"
-               "\"health\":\"%s\",\"etcd\":%s,\"partitions\":%u,\"leads\":%u,"
-               "\"keys\":%" PRIu64 ",\"bytes\":%" PRIu64 ",\"slot\":%u}",
+               "\"etcd\":%s,\"partitions\":%u,\"leads\":%u,"
+               "\"keys\":%" PRIu64 ",\"bytes\":%" PRIu64 ",\"slot\":%u},",
                member->name, member->host, member->port, member->host,
                member->peer_port, member->zone, member_public_status(slot),
                peer_is_unreachable(slot) ? "false" : "true",
-               health_names[node_health(slot)],
+
                member->runs_etcd ? "true" : "false", replica_count,
                leader_count, report->keys, report->bytes, slot);
 }
@@ -8895,23 +8878,9 @@ static void render_member_address(struct buf *out, unsigned slot) {
 
     buf_printf(out,
                "{\"Name\":\"%s\",\"Host\":\"%s:%u\",\"ApiHost\":\"%s:%u\","
-               "\"Status\":\"%s\"}",
+               "\"Status\":\"%s\"},",
                member->name, member->host, member->peer_port, member->host,
                member->port, member_public_status(slot));
-}
-
-/* Render the elements of a JSON array, one for each member. */
-static void render_members(struct buf *out,
-                           void (*render)(struct buf *, unsigned slot)) {
-    const char *separator = "";
-
-    for (unsigned slot = 0; slot < NODES_MAX; slot++) {
-        if (!member_exists(&node->view->members[slot]))
-            continue;
-        buf_add_text(out, separator);
-        render(out, slot);
-        separator = ",";
-    }
 }
 
 static void render_cluster_status(struct buf *out) {
@@ -8928,22 +8897,24 @@ static void render_cluster_status(struct buf *out) {
                node->flags.name, view->number, view->cluster.replication_factor,
                node->partition_count, moving_count);
     render_members(out, render_member_status);
+    json_end_array(out, "],\"replica_sets\":[");
 
     /* For each partition, list the slots of its replicas, leader first. */
     for (unsigned i = 0; i < node->partition_count; i++) {
         const struct replica_set *set = &view->replica_sets[i];
 
-        buf_add_text(out, i > 0 ? "],[" : "],\"replica_sets\":[[");
+        buf_add_text(out, "[");
         for (unsigned rank = 0; rank < set->count; rank++)
-            buf_printf(out, rank > 0 ? ",%u" : "%u", set->slots[rank]);
+            buf_printf(out, "%u,", set->slots[rank]);
+        json_end_array(out, "],");
     }
-    buf_add_text(out, "]]}\n");
+    json_end_array(out, "]}\n");
 }
 
 static void render_discovery(struct buf *out) {
     buf_add_text(out, "[");
     render_members(out, render_member_address);
-    buf_add_text(out, "]\n");
+    json_end_array(out, "]\n");
 }
 
 static void render_discovery_plain(struct buf *out) {
@@ -8955,31 +8926,17 @@ static void render_discovery_plain(struct buf *out) {
     }
 }
 
-/* Render the addresses of a partition's replicas as JSON, leader first. */
-static void render_replicas(struct buf *out, unsigned partition_id) {
-    const struct replica_set *set = &node->view->replica_sets[partition_id];
-
-    buf_add_text(out, "[");
-    for (unsigned rank = 0; rank < set->count; rank++) {
-        const struct member *member = &node->view->members[set->slots[rank]];
-
-        buf_printf(out, "%s\"%s:%u\"", rank > 0 ? "," : "", member->host,
-                   member->port);
-    }
-    buf_add_text(out, "]\n");
-}
-
-static void render_gauge(struct buf *out, const char *name, double value,
+static void render_gauge(struct buf *out, const char *name, unsigned value,
                          const char *help) {
     buf_printf(out,
                "# HELP estoraje_%s %s\n"
                "# TYPE estoraje_%s gauge\n"
-               "estoraje_%s %.15g\n",
+               "estoraje_%s %u\n",
                name, help, name, name, value);
 }
 
-/* Render what is wrong with the cluster, as far as this node can tell. */
-static void render_cluster_gauges(struct buf *out) {
+/* Render the metrics in Prometheus's text format. */
+static void render_metrics(struct buf *out) {
     unsigned unreachable = 0, under_replicated = 0, unavailable = 0;
     bool is_member = node->my_slot != NO_SLOT;
 
@@ -9003,35 +8960,21 @@ static void render_cluster_gauges(struct buf *out) {
                  "Number of partitions with too few reachable replicas.");
     render_gauge(out, "unavailable_partitions", unavailable,
                  "Number of partitions that cannot serve requests.");
-}
-
-/* Render the metrics in Prometheus's text format. */
-static void render_metrics(struct buf *out) {
-    const struct node_report *report = &node->peers[node->my_slot].report;
-    const struct stats *stats = &node->stats;
-
-    render_gauge(out, "keys", (double)report->keys,
-                 "Number of keys stored on this node.");
-    render_gauge(out, "bytes", (double)report->bytes,
-                 "Total size of the live records on this node.");
-    render_cluster_gauges(out);
     render_gauge(out, "etcd_up", !node->etcd.is_down,
                  "1 if etcd is available or this node is standalone.");
     render_gauge(out, "disk_full", disk_is_full(),
                  "1 if writes are rejected because this node's disk is full.");
     render_gauge(out, "connections", node->loop.conn_count,
                  "Number of open connections, including listeners.");
-    render_gauge(out, "longest_turn_seconds",
-                 (double)stats->longest_iteration_ms / 1000,
-                 "Longest recent iteration of the event loop.");
+
     buf_add_text(out, "# HELP estoraje_http_requests_total Number of HTTP "
                       "responses, by status.\n"
                       "# TYPE estoraje_http_requests_total counter\n");
     for (unsigned status = 0; status < STATUS_LIMIT; status++)
-        if (stats->responses[status] > 0)
+        if (node->stats.responses[status] > 0)
             buf_printf(
                 out, "estoraje_http_requests_total{code=\"%u\"} %" PRIu64 "\n",
-                status, stats->responses[status]);
+                status, node->stats.responses[status]);
 }
 
 /* A page for browsers, which polls /_cluster_status and draws the partitions as
@@ -9136,24 +9079,24 @@ static const struct page {
     enum requirement requirement;
     void (*render)(struct buf *out);
 } page_table[] = {
-    {"/", "text/plain", NEEDS_NOTHING, render_help},
-    {"/_health", "text/plain", NEEDS_NOTHING, render_health},
-    {"/_etcd", "text/plain", NEEDS_NOTHING, render_etcd_urls},
-    {"/_ready", "text/plain", NEEDS_READINESS, render_ready},
-    {"/_metrics", "text/plain; version=0.0.4", NEEDS_NOTHING, render_metrics},
-    {"/_ring", "text/html; charset=utf-8", NEEDS_MEMBERSHIP, render_ring},
-    {"/_cluster_status", "application/json", NEEDS_MEMBERSHIP,
+    {"", "text/plain", NEEDS_NOTHING, render_help},
+    {"_health", "text/plain", NEEDS_NOTHING, render_health},
+    {"_etcd", "text/plain", NEEDS_NOTHING, render_etcd_urls},
+    {"_ready", "text/plain", NEEDS_READINESS, render_ready},
+    {"_metrics", "text/plain; version=0.0.4", NEEDS_NOTHING, render_metrics},
+    {"_ring", "text/html; charset=utf-8", NEEDS_MEMBERSHIP, render_ring},
+    {"_cluster_status", "application/json", NEEDS_MEMBERSHIP,
      render_cluster_status},
-    {"/_nodes_discovery", "application/json", NEEDS_MEMBERSHIP,
+    {"_nodes_discovery", "application/json", NEEDS_MEMBERSHIP,
      render_discovery},
-    {"/_nodes_discovery_plain", "text/plain", NEEDS_MEMBERSHIP,
+    {"_nodes_discovery_plain", "text/plain", NEEDS_MEMBERSHIP,
      render_discovery_plain},
 };
 
 /* Return the page with this path, or NULL if there is none. */
 static const struct page *page_find(struct slice path) {
     for (size_t i = 0; i < ARRAY_LENGTH(page_table); i++)
-        if (slice_equals(path, page_table[i].path + strlen("/")))
+        if (slice_equals(path, page_table[i].path))
             return &page_table[i];
     return NULL;
 }
@@ -9175,10 +9118,9 @@ static unsigned node_find_missing_replica(void) {
  * unreachable. */
 static bool node_is_isolated(void) {
     for (unsigned i = 0; i < node->partition_count; i++) {
-        const struct partition *partition = &node->partitions[i];
+        const struct replica_set *set = node->partitions[i].replicas;
 
-        if (2 * replica_set_reachable_count(partition->replicas) >
-            partition->replicas->count)
+        if (2 * replica_set_reachable_count(set) > set->count)
             return false;
     }
     return true;
@@ -9264,10 +9206,10 @@ static bool member_has_successor(unsigned leaving_slot) {
  * partitions, because too few of their other replicas are reachable. */
 static bool member_is_indispensable(unsigned slot) {
     for (unsigned i = 0; i < node->partition_count; i++) {
-        const struct partition *partition = &node->partitions[i];
+        const struct replica_set *set = node->partitions[i].replicas;
 
-        if (replica_set_contains(partition->replicas, slot) &&
-            replica_set_reachable_count(partition->replicas) < cluster_quorum())
+        if (replica_set_contains(set, slot) &&
+            replica_set_reachable_count(set) < cluster_quorum())
             return true;
     }
     return false;
@@ -9332,8 +9274,7 @@ static bool route_parse_url(struct client *client) {
         buf_add_slice(key, slice_skip(parameter, strlen(KEY_PARAMETER)));
         return percent_decode(key, URL_QUERY);
     }
-    bool has_escape = key->len > 0 && memchr(key->data, '%', key->len) != NULL;
-    if (has_escape && !percent_decode(key, URL_PATH))
+    if (!percent_decode(key, URL_PATH))
         return false;
     client->route = route_find(&client->http, buf_slice(key));
     return true;
@@ -9369,8 +9310,6 @@ static enum error route_request(struct client *client) {
     bool is_url_valid = route_parse_url(client);
     bool is_write = !http_is_read(http);
 
-    if (http->method == HTTP_UNKNOWN)
-        return ERR_UNKNOWN_METHOD;
     if (http->method == HTTP_OPTIONS || http->method == HTTP_UNSUPPORTED) {
         buf_printf(&client->response_headers, "Allow: GET, HEAD, %sOPTIONS\r\n",
                    client->route == ROUTE_KEY ? "PUT, POST, DELETE, " : "");
@@ -9649,12 +9588,20 @@ static void client_handle_result(struct conn *conn,
 
 /* ---- Executing an HTTP request. */
 
-/* Respond with the addresses of a key's replicas. A header names the key's
- * partition, which clients cannot compute. */
+/* Respond with the addresses of a key's replicas as JSON, leader first. A
+ * header names the key's partition, which clients cannot compute. */
 static void respond_replicas(struct conn *conn, struct slice key) {
     unsigned id = ring_partition(key_hash(key).primary, node->partition_count);
+    const struct replica_set *set = &node->view->replica_sets[id];
+    struct buf *body = &conn->client.response_body;
 
-    render_replicas(&conn->client.response_body, id);
+    buf_add_text(body, "[");
+    for (unsigned rank = 0; rank < set->count; rank++) {
+        const struct member *member = &node->view->members[set->slots[rank]];
+
+        buf_printf(body, "\"%s:%u\",", member->host, member->port);
+    }
+    json_end_array(body, "]\n");
     buf_printf(&conn->client.response_headers, "Estoraje-Partition: %u\r\n",
                id);
     respond(conn, 200, "application/json");
@@ -10741,7 +10688,6 @@ static void node_start(char **argv) {
 #define CLIENT_TIMEOUT_MS 75000 /* Load balancers often use 60 s. */
 #define LINGER_MS         2000  /* After our last response. */
 #define READY_WAIT_MS     10000 /* See node_announce_ready(). */
-#define STATS_HOLD_MS     60000
 
 /* These limits count from the signal to stop. Requests get the first two
  * seconds, and the final syncs get two more. */
@@ -11268,15 +11214,6 @@ static void partitions_step(struct loop *loop) {
     }
 }
 
-static void stats_record_iteration(struct stats *stats, uint64_t duration_ms) {
-    bool has_expired = node->now > stats->longest_iteration_at + STATS_HOLD_MS;
-
-    if (duration_ms >= stats->longest_iteration_ms || has_expired) {
-        stats->longest_iteration_ms = duration_ms;
-        stats->longest_iteration_at = node->now;
-    }
-}
-
 static void loop_iterate(struct loop *loop) {
     int timeout_ms = loop->wants_fast_tick ? FAST_TICK_MS : TICK_MS;
     int ready_count = loop_poll(loop, loop->has_more_work ? 0 : timeout_ms);
@@ -11319,7 +11256,6 @@ static void loop_iterate(struct loop *loop) {
     loop_serve(loop);
     if (memchr(loop->is_partition_scheduled, 1, node->partition_count) != NULL)
         loop->has_more_work = true;
-    stats_record_iteration(&node->stats, now_ms() - node->now);
 }
 
 /* ---- Shutdown.

@@ -54,7 +54,7 @@ static void test_unused_body_is_skipped(void **state) {
         {"GET /{key}", .status = 404},
     });
     CHECK_PIPELINE({
-        {"BREW /{key}", .content = "abc", .status = 501},
+        {"BREW /{key}", .content = "abc", .status = 405},
         {"GET /{key}", .status = 404},
     });
 }
@@ -211,12 +211,9 @@ static void test_trailers_are_ignored(void **state) {
                  "1");
 }
 
-static void test_malformed_trailer_is_rejected(void **state) {
+static void test_bare_lf_in_a_trailer_is_rejected(void **state) {
     (void)state;
-    check_malformed(CHUNKED_PUT ONE_BYTE_CHUNK "0\r\nX\r\n\r\n");
-    check_malformed(CHUNKED_PUT ONE_BYTE_CHUNK "0\r\nX : y\r\n\r\n");
     check_malformed(CHUNKED_PUT ONE_BYTE_CHUNK "0\r\nX: y\n\r\n");
-    check_malformed(CHUNKED_PUT ONE_BYTE_CHUNK "0\r\n" RAW_GET "\r\n");
 }
 
 /* ---- Expect: 100-continue */
@@ -274,7 +271,7 @@ int main(void) {
         cmocka_unit_test(test_chunk_lines_must_end_in_crlf),
         cmocka_unit_test(test_chunk_of_wrong_size_is_rejected),
         cmocka_unit_test(test_trailers_are_ignored),
-        cmocka_unit_test(test_malformed_trailer_is_rejected),
+        cmocka_unit_test(test_bare_lf_in_a_trailer_is_rejected),
         cmocka_unit_test(test_waiting_client_gets_100_continue),
         cmocka_unit_test(test_client_need_not_wait_for_100_continue),
         cmocka_unit_test(test_rejected_request_gets_no_100_continue),

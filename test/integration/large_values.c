@@ -118,21 +118,6 @@ static void check_view_is_unchanged(double old_epoch) {
           epoch);
 }
 
-/* Check that no iteration of an event loop was slow in the last minute. */
-static void check_event_loops_are_responsive(void) {
-    const double limit_s = 0.1;
-
-    if (is_sanitized)
-        return;
-    for (int i = 0; i < NODE_COUNT; i++) {
-        double longest_s = fetch_number(nodes[i], "/_metrics",
-                                        "\nestoraje_longest_turn_seconds");
-
-        check(longest_s < limit_s, "an iteration on %s took %g s",
-              nodes[i]->name, longest_s);
-    }
-}
-
 static void check_peak_memory_is_small(void) {
     enum { LIMIT_KIB = 64 << 10 };
 
@@ -177,7 +162,6 @@ static void test_huge_value_is_streamed_in_little_memory(void **state) {
     store_huge_value();
     CHECK_DOWNLOAD(200, .node = nodes[1], .key = KEY_HUGE, .size = huge_bytes);
     check_peak_memory_is_small();
-    check_event_loops_are_responsive();
 }
 
 static void check_huge_range(const struct server *node, const char *header,
@@ -245,7 +229,6 @@ static void test_large_value_can_be_replaced(void **state) {
                  .size = medium_bytes);
     CHECK_DOWNLOAD(200, .node = nodes[3], .key = KEY_HUGE, .revision = 4,
                    .size = medium_bytes);
-    check_event_loops_are_responsive();
 }
 
 /* ---- Many transfers at once */
@@ -314,7 +297,6 @@ static void test_concurrent_transfers_do_not_starve_others(void **state) {
                        .key = KEY_FIRST_CONCURRENT + i, .size = medium_bytes);
     finish_transfers_among_small_requests(200);
     check_view_is_unchanged(epoch);
-    check_event_loops_are_responsive();
 }
 
 /* The value is just too small to be split into chunks, so each forwarded
@@ -338,7 +320,6 @@ static void test_burst_of_forwarded_reads_succeeds(void **state) {
     check(strcmp(statuses.out, "200\n") == 0, "got:\n%s%s", statuses.out,
           statuses.err);
     check_view_is_unchanged(epoch);
-    check_event_loops_are_responsive();
 }
 
 /* ---- Failures */
@@ -466,7 +447,6 @@ static void test_unused_chunks_are_collected_safely(void **state) {
                (long)held->done_bytes, (long)slow->done_bytes, size);
     check(!held->is_corrupt, "the held download received wrong bytes");
     check(!slow->is_corrupt, "the slow download received wrong bytes");
-    check_event_loops_are_responsive();
 }
 
 #define transfer_test(function) \

@@ -69,7 +69,7 @@ static void test_cluster_status_describes_the_node(void **state) {
         &c, "\"host\":\"127.0.0.1:%d\",\"peer\":\"127.0.0.1:", c.port);
     check_body_contains(&c, "\"zone\":\"");
     check_body_contains(&c, "\"status\":\"Ready\",\"alive\":true,"
-                            "\"health\":\"good\",\"etcd\":false,"
+                            "\"etcd\":false,"
                             "\"partitions\":16,\"leads\":16,");
     check_body_contains(&c, ",\"keys\":");
     check_body_contains(&c, ",\"bytes\":");
