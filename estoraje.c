@@ -9838,6 +9838,7 @@ static bool client_step(struct conn *conn) {
 
 enum flag_kind {
     FLAG_TEXT,
+    FLAG_ORIGINS,
     FLAG_WORD, /* Text that can appear in a view without quoting. */
     FLAG_PORT,
     FLAG_NUMBER, /* At least 1, with an optional suffix K, M or G. */
@@ -9887,8 +9888,8 @@ static const struct flag {
      "largest value, from 1 byte to 8G; K, M or G may follow"},
     {"secretFile", FLAG_TEXT, FIELD(secret_file), 0, NULL,
      "file with the secret for peers and for administration"},
-    {"allowOrigin", FLAG_TEXT, FIELD(allow_origin), 0, NULL,
-     "ORIGIN,... or *: web pages that may read and write"},
+    {"allowOrigin", FLAG_ORIGINS, FIELD(allow_origin), 0, NULL,
+     "http://HOST,... or *: web pages that may read and write"},
     {"salvage", FLAG_SWITCH, FIELD(salvage), 0, "false",
      "repair the data directory, report the losses and exit"},
     {"dump", FLAG_TEXT, FIELD(dump), 0, NULL,
@@ -9955,6 +9956,11 @@ static bool flag_set(struct flags *flags, const struct flag *flag,
     case FLAG_TEXT:
         *(const char **)field = value;
         return text.len > 0;
+    case FLAG_ORIGINS:
+        /* A browser sends an origin with a scheme and no trailing slash. */
+        *(const char **)field = value;
+        return slice_equals(text, "*") ||
+               (strstr(value, "://") != NULL && !slice_strip_last(&text, '/'));
     case FLAG_WORD:
         *(const char **)field = value;
         return slice_is_word(text, ".:-_") && text.len <= flag->limit;

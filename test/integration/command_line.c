@@ -51,6 +51,8 @@ static void test_invalid_value_is_a_usage_error(void **state) {
     check_usage_error("-maxValue 8193M", "maxValue");
     check_usage_error("-maxValue 99999999999999999999", "maxValue");
     check_usage_error("-sync often", "sync");
+    check_usage_error("-allowOrigin example.com", "allowOrigin");
+    check_usage_error("-allowOrigin https://example.com/", "allowOrigin");
     check_usage_error("-etcd nonsense", "etcd");
     check_usage_error("-initialCluster nonsense", "initialCluster");
     check_usage_error("-join nonsense", "join");
