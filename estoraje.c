@@ -819,6 +819,7 @@ struct etcd {
 
 /* The etcd process that this node runs, if it is an etcd member. */
 struct sidecar {
+    bool awaits_space; /* The disk was too full to create the directory. */
     bool can_run; /* etcd is installed, and we do not use an external one. */
     char bind_host[HOST_MAX + 1];
     char directory[32]; /* Its data directory in the current generation. */
@@ -3832,25 +3833,32 @@ static struct view *view_read_file(const char *name) {
     return view;
 }
 
-/* Create the empty data directory of our etcd member in a generation. */
-static void etcd_create_directory(uint64_t generation) {
+/* Create the empty data directory of our etcd member in a generation. Return
+ * false if the disk has no space for the directory. */
+static bool etcd_create_directory(uint64_t generation) {
     char name[32];
 
     snprintf(name, sizeof name, ETCD_DIRECTORY_FORMAT, generation);
-    mkdir(name, 0700);
+    return mkdir(name, 0700) == 0 || !is_out_of_space(errno);
 }
 
 /* Save the view that we have just adopted. `old` may be NULL. */
 static void view_save(const struct view *old) {
     const struct view *view = node->view;
-    bool is_new_generation = old != NULL && old->generation != view->generation;
+    bool is_new_generation =
+        node->sidecar.awaits_space ||
+        (old != NULL && old->generation != view->generation);
 
     /* Rule E4. We create the directory before we save the view, so it must have
      * been lost if it is missing after a restart. If the generation is already
-     * in use, we may be running from a backup that does not remember it. */
+     * in use, we may be running from a backup that does not remember it. On a
+     * full disk, we save nothing until sidecar_step() tries again. */
     bool is_unused = view->number <= view->generation + 1;
+    node->sidecar.awaits_space = false;
     if (is_new_generation && is_unused && own_directory_entry()->runs_etcd)
-        etcd_create_directory(view->generation);
+        node->sidecar.awaits_space = !etcd_create_directory(view->generation);
+    if (node->sidecar.awaits_space)
+        return;
     if (is_new_generation || old == NULL || node->identity != IDENTITY_JOINED)
         view_write_file("view.synced", SYNCED);
     view_write_file("view", UNSYNCED);
@@ -7065,6 +7073,8 @@ static void sidecar_step(struct sidecar *sidecar) {
         return;
     sidecar->down_since = node->now;
     sidecar->start_count++;
+    if (sidecar->awaits_space)
+        view_save(NULL);
 
     /* Rule E4. etcd would create the directory if it were missing. */
     bool has_directory = access(sidecar->directory, F_OK) == 0;

@@ -79,7 +79,7 @@ static uint64_t check_stored_view(const char *text) {
     return number;
 }
 
-/* Rule 4 in the chapter "etcd". A majority of a generation's members has empty
+/* Rule E4 in the chapter "etcd". A majority of a generation's members has empty
  * directories only before the generation's first write. Generation 0 is exempt,
  * because founders with empty disks cannot know that it has existed. */
 static void check_generation_is_new(const struct etcd_register *etcd) {

@@ -417,6 +417,8 @@ static int sys_mkdir(const char *path) {
     if (strcmp(path, "data") == 0) /* The data directory itself. */
         return 0;
     interruption_point();
+    if (host_disk_is_full(current_host))
+        return sys_error(ENOSPC);
     sim_disk_create(&current_host->disk, path);
     return 0;
 }
