@@ -8708,7 +8708,10 @@ static void download_handle_chunk(struct conn *conn,
     uint64_t start = conn->client.value_offset % CHUNK_SIZE;
     struct record chunk;
 
-    if (record_decode_prefix(result->body, &chunk) && chunk.value.len > start)
+    /* The body has been verified to be a whole record only if the status is
+     * 200. */
+    if (result->status == 200 && record_decode_prefix(result->body, &chunk) &&
+        chunk.value.len > start)
         response_send_value_part(conn, chunk.value);
     else
         conn_close(conn);

@@ -6,7 +6,7 @@
  */
 
 #define FIRST_VERSION      (((uint64_t)FIRST_VIEW << COUNTER_BITS) + 1)
-#define FORWARDED_REQUESTS 4
+#define FORWARDED_REQUESTS 5 /* Four from clients, and one for a chunk. */
 
 enum { LED_BY_NODE, LED_BY_PEER, COPIED_TO_PEER, COPIED_TO_NODE };
 
@@ -148,6 +148,9 @@ static void peer_add_record_results(struct buf *seed, struct record *record) {
 
     record_encode(&body, record);
     *seed = peer_begin_seed();
+    peer_add_results(seed, 200, buf_slice(&body));
+
+    /* If the record is a manifest, the node goes on to request a chunk. */
     peer_add_results(seed, 200, buf_slice(&body));
 }
 

@@ -42,6 +42,27 @@ static void test_etcd_without_members_is_not_called(void **state) {
     assert_int_equal(node->etcd.call, CALL_NONE);
 }
 
+/* The body of an error is not verified. If it looks like a record, the value
+ * may extend beyond the body. */
+static void test_error_is_not_taken_for_a_chunk(void **state) {
+    static struct node local_node;
+    struct conn conn = {.kind = CONN_CLIENT,
+                        .is_scheduled = true,
+                        .client = {.state = CLIENT_DOWNLOAD, .value_end = 100}};
+    struct record record = {.value = slice_of("value")};
+    struct buf encoded = {0};
+
+    (void)state;
+    node = &local_node;
+    record_encode(&encoded, &record);
+    struct result result = {.status = 404,
+                            .body = {encoded.data, RECORD_HEADER_SIZE}};
+    download_handle_chunk(&conn, &result);
+    assert_int_equal(conn.out.len, 0);
+    assert_true(conn.is_dead);
+    buf_free(&encoded);
+}
+
 static void test_malformed_result_does_not_repeat_a_write(void **state) {
     static struct node local_node;
     struct conn client = {.kind = CONN_CLIENT};
@@ -226,6 +247,7 @@ int main(void) {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(test_unknown_member_status_is_rejected),
         cmocka_unit_test(test_etcd_without_members_is_not_called),
+        cmocka_unit_test(test_error_is_not_taken_for_a_chunk),
         cmocka_unit_test(test_malformed_result_does_not_repeat_a_write),
         cmocka_unit_test(test_reused_epoch_resets_the_partition),
         cmocka_unit_test(test_unknown_identity_state_is_rejected),
