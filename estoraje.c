@@ -3560,11 +3560,24 @@ static bool replica_set_equals(const struct replica_set *set,
     return set->count == count && memcmp(set->slots, slots, count) == 0;
 }
 
+/* Count the partitions in which a node has one of the first `rank_count` ranks.
+ * With a count of 1, those are the partitions that it leads. */
+static unsigned view_count_partitions(const struct view *view, unsigned slot,
+                                      unsigned rank_count) {
+    unsigned count = 0;
+
+    for (unsigned i = 0; i < node->partition_count; i++) {
+        const struct replica_set *set = &view->replica_sets[i];
+
+        if (slots_find(set->slots, set->count, slot) <
+            min(set->count, rank_count))
+            count++;
+    }
+    return count;
+}
+
 static bool view_has_replicas_on(const struct view *view, unsigned slot) {
-    for (unsigned i = 0; i < view->cluster.partition_count; i++)
-        if (replica_set_contains(&view->replica_sets[i], slot))
-            return true;
-    return false;
+    return view_count_partitions(view, slot, REPLICA_SET_MAX) > 0;
 }
 
 /* ---- The ring. */
@@ -5809,53 +5822,24 @@ static void compaction_step(struct compaction *compaction, int max_records) {
  *
  * Whenever we adopt a view, we log one line that says what has changed. A
  * single event usually affects hundreds of partitions, so the line gives only
- * their number. A view does not record why a replica was evicted, so the reason
- * is based on this node's own verdict on that replica's health.
+ * the net change in their number. A view does not record why a replica was
+ * evicted, so the reason is based on this node's own verdict on that replica's
+ * health.
  */
 
 static const char *const eviction_reasons[] = {
     [HEALTH_FAILED] = " (unreachable)",
     [HEALTH_SLOW] = " (slow)",
-    [HEALTH_GOOD] = " (failed or stalled)"};
+    [HEALTH_GOOD] = " (assigned elsewhere, or a problem with its logs)"};
 
-/* Append a phrase such as "; b evicted from 3 partitions (slow)", unless the
- * count is 0. */
+/* Append a phrase such as "; b evicted from 3 partitions (slow)", if `more`
+ * exceeds `fewer`. */
 static void view_describe_count(struct buf *out, unsigned slot,
-                                const char *action, unsigned count,
-                                const char *reason) {
-    if (count > 0)
+                                const char *action, unsigned more,
+                                unsigned fewer, const char *reason) {
+    if (more > fewer)
         buf_printf(out, "; %s %s %u partition%s%s", member_name(slot), action,
-                   count, count == 1 ? "" : "s", reason);
-}
-
-/* Describe how the partitions of a member differ from those in the old view. */
-static void view_describe_replicas(struct buf *out, const struct view *old,
-                                   unsigned slot) {
-    unsigned promoted = 0, evicted = 0, reassigned = 0, taken_over = 0;
-
-    for (unsigned i = 0; i < node->partition_count; i++) {
-        const struct replica_set *before = &old->replica_sets[i];
-        const struct replica_set *after = &node->view->replica_sets[i];
-        bool was_replica = replica_set_contains(before, slot);
-        bool is_replica = replica_set_contains(after, slot);
-
-        if (after->slots[0] == slot && before->slots[0] != slot)
-            taken_over++;
-        if (is_replica == was_replica)
-            continue;
-        if (is_replica)
-            promoted++;
-        else if (ring_assigns(i, slot) || peer_is_unreachable(slot))
-            evicted++;
-        else
-            reassigned++;
-    }
-    view_describe_count(out, slot, "promoted in", promoted, " (caught up)");
-    view_describe_count(out, slot, "evicted from", evicted,
-                        eviction_reasons[node_health(slot)]);
-    view_describe_count(out, slot, "removed from", reassigned,
-                        " (assigned elsewhere)");
-    view_describe_count(out, slot, "takes over", taken_over, "");
+                   more - fewer, more - fewer == 1 ? "" : "s", reason);
 }
 
 /* Describe how the member in a slot has changed since the old view. */
@@ -5874,7 +5858,16 @@ static void view_describe_member(struct buf *out, const struct view *old,
     if (!is_same_directory || before->status != after->status)
         buf_printf(out, "; %s is %s", after->name,
                    member_status_names[after->status]);
-    view_describe_replicas(out, old, slot);
+
+    unsigned old_count = view_count_partitions(old, slot, REPLICA_SET_MAX);
+    unsigned count = view_count_partitions(node->view, slot, REPLICA_SET_MAX);
+    view_describe_count(out, slot, "promoted in", count, old_count,
+                        " (caught up)");
+    view_describe_count(out, slot, "evicted from", old_count, count,
+                        eviction_reasons[node_health(slot)]);
+    view_describe_count(out, slot, "takes over",
+                        view_count_partitions(node->view, slot, 1),
+                        view_count_partitions(old, slot, 1), "");
 }
 
 /* Log one line that compares the current view with `old`, which may be NULL. */
@@ -8860,19 +8853,9 @@ static const char *member_public_status(unsigned slot) {
 }
 
 static void render_member_status(struct buf *out, unsigned slot) {
-
     const struct member *member = &node->view->members[slot];
     const struct node_report *report = &node->peers[slot].report;
-    unsigned replica_count = 0, leader_count = 0;
 
-    for (unsigned i = 0; i < node->partition_count; i++) {
-        const struct replica_set *set = &node->view->replica_sets[i];
-
-        if (replica_set_contains(set, slot))
-            replica_count++;
-        if (set->slots[0] == slot)
-            leader_count++;
-    }
     buf_printf(out,
                "{\"name\":\"%s\",\"host\":\"%s:%u\",\"peer\":\"%s:%u\","
                "\"zone\":\"%s\",\"status\":\"%s\",\"alive\":%s,"
@@ -8881,9 +8864,10 @@ static void render_member_status(struct buf *out, unsigned slot) {
                member->name, member->host, member->port, member->host,
                member->peer_port, member->zone, member_public_status(slot),
                peer_is_unreachable(slot) ? "false" : "true",
-
-               member->runs_etcd ? "true" : "false", replica_count,
-               leader_count, report->keys, report->bytes, slot);
+               member->runs_etcd ? "true" : "false",
+               view_count_partitions(node->view, slot, REPLICA_SET_MAX),
+               view_count_partitions(node->view, slot, 1), report->keys,
+               report->bytes, slot);
 }
 
 static void render_member_address(struct buf *out, unsigned slot) {
