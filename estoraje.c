@@ -3607,12 +3607,11 @@ static void ring_compute(struct ring *ring) {
         if (member_exists(member) && !member_is_leaving(member))
             candidates[slot] = (struct ring_member){member->name, member->zone};
     }
-    errno = 0;
+
+    /* If memory runs out, nothing is assigned, so no partition moves. */
     ring->replica_count =
         ring_assign(candidates, NODES_MAX, node->partition_count,
                     node->cluster.replication_factor, ring->slots);
-    if (ring->replica_count == 0 && errno == ENOMEM)
-        panic("out of memory");
 }
 
 /* ---- The text format. */
@@ -3872,9 +3871,13 @@ static void view_save(const struct view *old) {
         node->sidecar.awaits_space = !etcd_create_directory(view->generation);
     if (node->sidecar.awaits_space)
         return;
-    if (is_new_generation || old == NULL || node->identity != IDENTITY_JOINED)
+
+    /* If we sync, we sync both files, so that "view" is never the older one. */
+    bool must_sync =
+        is_new_generation || old == NULL || node->identity != IDENTITY_JOINED;
+    view_write_file("view", must_sync ? SYNCED : UNSYNCED);
+    if (must_sync)
         view_write_file("view.synced", SYNCED);
-    view_write_file("view", UNSYNCED);
 }
 
 static const char *const identity_words[] = {[IDENTITY_NEW] = "new",
@@ -4768,12 +4771,10 @@ static int leader_append(struct partition *partition, struct record *record) {
 static int leader_append_deletion(struct partition *partition,
                                   enum record_kind kind, struct slice key) {
     struct record record = {.kind = kind, .key = key};
-    struct buf encoded = {0};
 
-    record_encode(&encoded, &record);
-    int error = leader_append(partition, &record);
-    buf_free(&encoded);
-    return error;
+    node->write_buffer.len = 0;
+    record_encode(&node->write_buffer, &record);
+    return leader_append(partition, &record);
 }
 
 static void leader_send_append(const struct partition *partition,
@@ -6317,7 +6318,10 @@ static bool view_has_same_members(const struct view *a, const struct view *b) {
 
 /* Start a plan from a copy of the current view, with the next number. */
 static void plan_begin(struct view *next) {
-    memcpy(next, node->view, offsetof(struct view, text));
+    /* Only the replica sets that are in use are worth copying. */
+    memcpy(next, node->view,
+           offsetof(struct view, replica_sets) +
+               node->partition_count * sizeof *next->replica_sets);
     next->number++;
 }
 
@@ -10287,17 +10291,6 @@ static void directory_open(const char *path) {
     disk_check_space();
 }
 
-/* Adopt the newer of the two saved views, if there is one. */
-static void view_load(void) {
-    struct view *latest = view_read_file("view");
-    struct view *synced = view_read_file("view.synced");
-    bool uses_latest =
-        latest != NULL && (synced == NULL || latest->number >= synced->number);
-
-    view_free(uses_latest ? synced : latest);
-    view_adopt(uses_latest ? latest : synced);
-}
-
 /* ---- Printing a log. */
 
 /* Return a key as a percent-encoded string, which is valid until
@@ -10307,8 +10300,7 @@ static const char *key_to_text(struct slice key) {
 
     text->len = 0;
     percent_encode(text, key);
-    *buf_extend(text, 1) = '\0';
-    return (const char *)text->data;
+    return buf_string(text);
 }
 
 /* Implement -dump. Print one line per record, with its offset, version, kind,
@@ -10644,7 +10636,9 @@ static void node_start(char **argv) {
     if (host_is_loopback(flags->listen))
         listener_open(CONN_CLIENT_LISTENER, "::1", node->self.port);
     if (node->identity == IDENTITY_JOINED)
-        view_load();
+        view_adopt(view_read_file("view"));
+    if (node->identity == IDENTITY_JOINED && node->view == NULL)
+        view_adopt(view_read_file("view.synced"));
 }
 
 /* ---------------------------------------------------------------- Event loop
@@ -10777,11 +10771,6 @@ static void link_read(struct conn *link) {
     buf_shrink(&link->in);
 }
 
-static void etcd_read(struct conn *conn) {
-    if (conn_receive(conn) != 0)
-        etcd_handle_response(&node->etcd, buf_string(&conn->in));
-}
-
 /* Buffer a client's input. A client that has finished sending may still be
  * waiting for responses, so its connection stays open for now. */
 static void client_read(struct conn *conn, short events) {
@@ -10861,7 +10850,8 @@ static void conn_handle_events(struct conn *conn, short events) {
         client_read(conn, events);
         break;
     case CONN_ETCD:
-        etcd_read(conn);
+        if (conn_receive(conn) != 0)
+            etcd_handle_response(&node->etcd, buf_string(&conn->in));
         break;
     case CONN_LINK_OUTBOUND:
     case CONN_LINK_INBOUND:
