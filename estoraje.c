@@ -4282,6 +4282,10 @@ static void peer_open_link(unsigned slot, enum link_kind kind) {
     link->remote.link_kind = kind;
     peer->links[kind] = link;
 
+    /* An unreachable peer may have moved, so we resolve its host again. */
+    if (peer_is_unreachable(slot))
+        peer->endpoint.address_len = 0;
+
     struct message message = {.type = MESSAGE_HELLO};
     message.link_kind = kind;
     message.view_number = node->view->number;
@@ -6931,15 +6935,22 @@ static void etcd_swap(struct etcd *etcd, struct etcd_server *server,
 #define SIDECAR_RESTART_MS     1000 /* Multiplied by the start count. */
 #define SIDECAR_RESTART_MAX_MS 10000
 
-/* $1 holds the flags that vary. The environment is cleared, because proxy
- * settings and ETCD_ variables would affect etcd. Fast elections shorten
- * failover, and dropping old views saves memory. */
+/* $1 holds the words from sidecar_format_arguments(). The environment is
+ * cleared, because proxy settings and ETCD_ variables would affect etcd. Fast
+ * elections shorten failover, and dropping old views saves memory. */
 static const char sidecar_script[] =
-    "set -f; exec 3<&0; "
-    "{ read -r line; kill $$ && sleep 0.1; kill -9 0; } <&3 2>/dev/null & "
+    "set -f; set -- $1; name=$1 dir=$2 host=$3 bind=$4 port=$5 members=$6; "
+    "exec 3<&0; { read -r line; kill $$ && sleep 0.1; kill -9 0; } <&3 "
+    "2>/dev/null & "
     "exec env -i PATH=\"$PATH\" "
     "${ETCD_UNSUPPORTED_ARCH:+ETCD_UNSUPPORTED_ARCH=$ETCD_UNSUPPORTED_ARCH} "
-    "etcd $1 --heartbeat-interval 50 --election-timeout 500 "
+    "etcd --name $name --data-dir $dir "
+    "--initial-cluster $members --initial-cluster-token $dir "
+    "--advertise-client-urls http://$host:$port "
+    "--listen-client-urls http://$bind:$port "
+    "--initial-advertise-peer-urls http://$host:$((port + 1)) "
+    "--listen-peer-urls http://$bind:$((port + 1)) "
+    "--heartbeat-interval 50 --election-timeout 500 "
     "--snapshot-count 1000 --auto-compaction-mode revision "
     "--auto-compaction-retention 100 --logger zap --log-level error "
     "</dev/null >>etcd.log 2>&1 3<&-";
@@ -6999,42 +7010,36 @@ static void sidecar_prepare(struct sidecar *sidecar) {
         etcd_create_directory(0);
 }
 
-/* Append the flags that make etcd a member of the current generation. */
-static void sidecar_format_flags(struct buf *out,
-                                 const struct sidecar *sidecar) {
+/* Append the words that describe our etcd member to sidecar_script. */
+static void sidecar_format_arguments(struct buf *out,
+                                     const struct sidecar *sidecar) {
     const struct etcd *etcd = &node->etcd;
-    const struct endpoint *own = &sidecar->server->endpoint;
 
-    buf_printf(out,
-               "--name member%td --data-dir %s --initial-cluster-token %s "
-               "--advertise-client-urls http://%s:%u "
-               "--initial-advertise-peer-urls http://%s:%u "
-               "--listen-client-urls http://%s:%u "
-               "--listen-peer-urls http://%s:%u --initial-cluster",
-               sidecar->server - etcd->servers, sidecar->directory,
-               sidecar->directory, own->host, own->port, own->host,
-               own->port + 1, sidecar->bind_host, own->port, sidecar->bind_host,
-               own->port + 1);
+    buf_printf(out, "member%td %s %s %s %u ", sidecar->server - etcd->servers,
+               sidecar->directory, sidecar->server->endpoint.host,
+               sidecar->bind_host, sidecar->server->endpoint.port);
     for (unsigned i = 0; i < etcd->server_count; i++) {
         const struct endpoint *endpoint = &etcd->servers[i].endpoint;
 
-        buf_printf(out, "%smember%u=http://%s:%u", i > 0 ? "," : " ", i,
-                   endpoint->host, endpoint->port + 1);
+        buf_printf(out, "member%u=http://%s:%u,", i, endpoint->host,
+                   endpoint->port + 1);
     }
+    out->len--; /* Remove the last comma. */
 }
 
 static void sidecar_start(struct sidecar *sidecar) {
-    struct buf flags = {0};
+    struct buf arguments = {0};
     int lifeline[2];
 
     if (pipe(lifeline) != 0)
         return;
     sidecar->lifeline_fd = lifeline[1];
     fcntl(sidecar->lifeline_fd, F_SETFD, FD_CLOEXEC);
-    sidecar_format_flags(&flags, sidecar);
-    sidecar->pid = shell_start(sidecar_script, buf_string(&flags), lifeline[0]);
+    sidecar_format_arguments(&arguments, sidecar);
+    sidecar->pid =
+        shell_start(sidecar_script, buf_string(&arguments), lifeline[0]);
     close(lifeline[0]);
-    buf_free(&flags);
+    buf_free(&arguments);
 }
 
 /* Kill the sidecar, if there is one. sidecar_step() notices when it is gone. */
@@ -9860,7 +9865,7 @@ static const struct flag {
     {"name", FLAG_WORD, FIELD(name), NODE_NAME_MAX, "node1",
      "unique node name: up to 64 letters, digits and .:-_"},
     {"host", FLAG_WORD, FIELD(host), HOST_MAX, DEFAULT_HOST,
-     "IP address or hostname where others reach this node"},
+     "address or hostname where others reach this node; see -listen"},
     {"listen", FLAG_TEXT, FIELD(listen), 0, NULL,
      "address to bind; default: -host"},
     {"port", FLAG_PORT, FIELD(port), PORT_MAX, "8000",
@@ -10037,14 +10042,6 @@ static bool host_is_loopback(const char *host) {
     return ntohl(ipv4->sin_addr.s_addr) >> 24 == 127;
 }
 
-static void NORETURN exit_unreachable_host(const struct flags *flags) {
-    exit_with(EXIT_NO_RESTART,
-              "other nodes would not be able to reach this node at -host %s; "
-              "set -host to this machine's external address, and -listen if it "
-              "must bind a different one",
-              flags->host);
-}
-
 /* Exit if another node is on a different machine, but could not connect to us.
  * That happens if -host was forgotten, or if it is a hostname that this machine
  * resolves to a loopback address. */
@@ -10054,7 +10051,11 @@ static void exit_if_hidden_from(const struct endpoint *other) {
                      host_is_loopback(flags->listen);
 
     if (is_hidden && !host_is_loopback(other->host))
-        exit_unreachable_host(flags);
+        exit_with(EXIT_NO_RESTART,
+                  "other nodes would not be able to reach this node at -host "
+                  "%s; set -host to this machine's external address, and "
+                  "-listen if it must bind a different one",
+                  flags->host);
 }
 
 /* Make the founders' sidecars our etcd servers, and find our own entry. */
@@ -10154,7 +10155,7 @@ static void flags_apply(struct flags *flags) {
     if (!node->sync_always && strcmp(flags->sync, "second") != 0)
         exit_invalid_value("-sync", flags->sync);
     if (host_is_wildcard(flags->host))
-        exit_unreachable_host(flags);
+        exit_invalid_value("-host", flags->host);
     if (flags->listen == NULL)
         flags->listen = flags->host;
     if (host_is_wildcard(flags->listen))
@@ -10680,7 +10681,6 @@ static void node_start(char **argv) {
 #define CLIENT_MEMORY_MAX (256 * MIB)
 
 #define LINK_TIMEOUT_MS   2000 /* TCP would keep trying for minutes. */
-#define RESOLVE_AGAIN_MS  2000 /* An unreachable peer may have moved. */
 #define HEADER_TIMEOUT_MS 10000
 #define CLIENT_TIMEOUT_MS 75000 /* Load balancers often use 60 s. */
 #define LINGER_MS         2000  /* After our last response. */
@@ -11086,14 +11086,6 @@ static void clients_limit_memory(struct loop *loop) {
     }
 }
 
-/* Sync every log that has unsynced records. */
-static void logs_start_syncs(void) {
-    for (unsigned i = 0; i < node->partition_count; i++)
-        log_start_sync(&node->partitions[i].log);
-    if (node->compaction.partition != NULL)
-        log_start_sync(&node->compaction.copy);
-}
-
 /* Do the work that is due once a second. */
 static void loop_housekeeping(struct loop *loop) {
     time_t now = time(NULL);
@@ -11106,12 +11098,11 @@ static void loop_housekeeping(struct loop *loop) {
 
     loop->is_accept_paused = false;
     conns_check_timeouts(loop);
-    for (unsigned slot = 0; slot < NODES_MAX; slot++)
-        if (node->runtime >
-            node->peers[slot].last_heard_runtime + RESOLVE_AGAIN_MS)
-            node->peers[slot].endpoint.address_len = 0;
-    if (node->recovery.is_startup_done)
-        logs_start_syncs();
+
+    for (unsigned i = 0; i < node->partition_count; i++)
+        log_start_sync(&node->partitions[i].log);
+    if (node->compaction.partition != NULL)
+        log_start_sync(&node->compaction.copy);
 }
 
 static void peers_tick(void) {
