@@ -440,7 +440,7 @@ enum error {
     ERR_BAD_REQUEST_LINE,
     ERR_BAD_HEADER,
     ERR_DUPLICATE_HEADER,
-    ERR_MISSING_HOST,
+    ERR_BAD_HOST,
     ERR_BAD_LENGTH,
     ERR_TRANSFER_ENCODING,
     ERR_BAD_HTTP_CHUNK,
@@ -1334,8 +1334,8 @@ static const struct {
     [ERR_BAD_HEADER] = {400, "malformed header; expected Name: value"},
     [ERR_DUPLICATE_HEADER] = {400,
                               "a header appears twice; send each header once"},
-    [ERR_MISSING_HOST] = {400,
-                          "the Host header is missing; send Host: HOST:PORT"},
+    [ERR_BAD_HOST] =
+        {400, "the Host header is missing or malformed; send Host: HOST:PORT"},
     [ERR_BAD_LENGTH] =
         {400, "the length of the body is unclear; send either a decimal "
               "Content-Length or, in HTTP/1.1, Transfer-Encoding"},
@@ -2852,10 +2852,11 @@ static enum error http_parse_header(struct slice line, struct http *http) {
         return slice_is_word(name, HTTP_TOKEN_CHARS) ? ERR_NONE
                                                      : ERR_BAD_HEADER;
 
-    /* Only Connection may be repeated, and then its last value counts. */
+    /* Only Connection may be repeated, and any "close" in it takes effect. */
     if (field->data != NULL && field != &http->connection)
         return ERR_DUPLICATE_HEADER;
-    *field = slice_trim(line);
+    if (!comma_list_contains(*field, "close"))
+        *field = slice_trim(line);
     return ERR_NONE;
 }
 
@@ -2874,7 +2875,9 @@ static enum error http_interpret_headers(struct http *http) {
         !slice_equals_nocase(http->transfer_encoding, "chunked"))
         return ERR_TRANSFER_ENCODING;
     if (http->host.data == NULL && !is_http_1_0)
-        return ERR_MISSING_HOST;
+        return ERR_BAD_HOST;
+    if (http->host.len > 0 && !slice_is_word(http->host, "-._~:[]"))
+        return ERR_BAD_HOST;
 
     http->expects_continue =
         !is_http_1_0 && comma_list_contains(http->expect, "100-continue");

@@ -222,8 +222,11 @@ static void test_exactly_one_host_is_required(void **state) {
     check_malformed("GET /{key} HTTP/1.1\r\nHost: h\r\nHost: i\r\n\r\n");
 }
 
-static void test_host_may_be_an_ipv6_address(void **state) {
+static void test_host_is_validated(void **state) {
     (void)state;
+    check_malformed("GET /{key} HTTP/1.1\r\nHost: h i\r\n\r\n");
+    check_malformed("GET /{key} HTTP/1.1\r\nHost: h/\r\n\r\n");
+    check_malformed("GET /{key} HTTP/1.1\r\nHost: u@h\r\n\r\n");
     CHECK_EXCHANGE(.raw = "GET /{key} HTTP/1.1\r\n"
                           "Host: [2001:db8::1]:80\r\n\r\n",
                    .status = 404);
@@ -266,7 +269,7 @@ int main(void) {
         cmocka_unit_test(test_bare_carriage_return_is_rejected),
         cmocka_unit_test(test_bare_line_feed_is_rejected),
         cmocka_unit_test(test_exactly_one_host_is_required),
-        cmocka_unit_test(test_host_may_be_an_ipv6_address),
+        cmocka_unit_test(test_host_is_validated),
         cmocka_unit_test(test_headers_are_limited_to_16_kib),
         cmocka_unit_test(test_error_response_to_head_has_no_body),
     };
