@@ -119,7 +119,6 @@
 #define HOST_MAX         255
 #define PORT_MAX         65535
 #define NODES_MAX        RING_MEMBERS_MAX
-#define ETCD_SERVERS_MAX NODES_MAX
 
 /* Internal limits. */
 #define REPLICA_SET_MAX  16 /* Replicas plus learners of one partition. */
@@ -793,7 +792,7 @@ enum etcd_call {
 /* Our client for etcd, which makes one call at a time. */
 struct etcd {
     uint64_t generation; /* The generation that `servers` belong to. */
-    struct etcd_server servers[ETCD_SERVERS_MAX];
+    struct etcd_server servers[NODES_MAX];
     unsigned server_count;
     unsigned next_server; /* A round-robin cursor. */
     struct etcd_server join_node;
@@ -3314,6 +3313,13 @@ static int socket_bind(const char *host, unsigned port) {
         return fd;
     close(fd);
     return -1;
+}
+
+/* Return 0 if a host and port could be bound now, and otherwise an errno. */
+static int socket_bind_error(const char *host, unsigned port) {
+    int fd = socket_bind(host, port);
+
+    return fd < 0 ? errno : close(fd);
 }
 
 #define FILE_LIMIT_MAX 1000000
@@ -6165,7 +6171,8 @@ static void plan_replica_set(struct partition *partition,
 
 /* ---- Planning the members. */
 
-/* Plan the first view of a new cluster, in which we hold every partition. */
+/* Plan the first view of a new cluster, in which we have slot 0 and hold every
+ * partition. */
 static void plan_first_view(struct view *next) {
     uint64_t highest_epoch = 0;
 
@@ -6182,8 +6189,8 @@ static void plan_first_view(struct view *next) {
                 node->partitions[i].log.last_version >> COUNTER_BITS);
     next->number = highest_epoch + 1 + random_id() % FIRST_VIEW_RANGE;
     for (unsigned i = 0; i < next->cluster.partition_count; i++)
-        next->replica_sets[i] = (struct replica_set){
-            .epoch = next->number, .count = 1, .slots = {0}};
+        next->replica_sets[i] =
+            (struct replica_set){.epoch = next->number, .count = 1};
 }
 
 /* Tell the operator why this node cannot join yet. */
@@ -6437,11 +6444,10 @@ static void peer_reset(unsigned slot, const struct view *old) {
         node->untracked_leases_until =
             max(node->untracked_leases_until, peer->lease_granted_until);
 
-    /* Keep this across a restart, so that the node's return gets logged. */
-    bool is_restart = old != NULL && member_exists(member) &&
-                      old->members[slot].directory_id == member->directory_id;
-    enum health announced_health =
-        is_restart ? peer->announced_health : HEALTH_GOOD;
+    /* Keep this if the slot stays in use, so that a return gets logged. */
+    enum health announced_health = old != NULL && member_exists(member)
+                                       ? peer->announced_health
+                                       : HEALTH_GOOD;
 
     *peer = (struct peer){.endpoint.port = member->peer_port,
                           .announced_health = announced_health,
@@ -6693,7 +6699,7 @@ static struct etcd_server *etcd_add_server(struct etcd *etcd) {
 /* Add the server at the start of `url`, which is part of a string. Return NULL
  * if the URL is malformed or the list is full. */
 static struct etcd_server *etcd_add_url(struct etcd *etcd, struct slice url) {
-    if (etcd->server_count == ETCD_SERVERS_MAX)
+    if (etcd->server_count == NODES_MAX)
         return NULL;
     struct etcd_server *server = etcd_add_server(etcd);
     return url_parse((const char *)url.data, &server->endpoint) ? server : NULL;
@@ -6875,10 +6881,8 @@ static void etcd_start_call(struct etcd *etcd, enum etcd_call call,
     etcd->call_started_runtime = node->runtime;
     etcd->call_view_number = node->view != NULL ? node->view->number : 0;
     etcd->conn = endpoint_connect(&server->endpoint, CONN_ETCD, NO_SLOT);
-    if (etcd->conn == NULL) {
-        etcd_fail_call(etcd, etcd_unreachable);
-        return;
-    }
+    if (etcd->conn == NULL)
+        return; /* view_step() will treat this as a failure. */
     buf_printf(&etcd->conn->out, "%s HTTP/1.0\r\nContent-Length: %zu\r\n\r\n%s",
                call == CALL_DISCOVER ? "GET /_etcd" : "POST /v3/kv/txn",
                strlen(body), body);
@@ -6893,12 +6897,9 @@ static void etcd_start_call(struct etcd *etcd, enum etcd_call call,
     "\"}],\"success\":[{\"request_put\":{" ETCD_KEY ",\"value\":\""
 #define ETCD_AND_GET "\"}}," ETCD_GET "],\"failure\":[" ETCD_GET "]}"
 
-/* Read the view. The condition is that the value is empty, which it never is.
- * Unlike a plain read, this fails if etcd would reject a write. */
-static void etcd_poll(struct etcd *etcd) {
-    etcd_start_call(etcd, CALL_POLL, etcd_next_server(etcd),
-                    ETCD_IF_EQUAL ETCD_THEN_PUT ETCD_AND_GET);
-}
+/* A poll's condition is that the value is empty, which it never is. Unlike a
+ * plain read, this transaction fails if etcd would reject a write. */
+#define ETCD_POLL ETCD_IF_EQUAL ETCD_THEN_PUT ETCD_AND_GET
 
 /* Try to store planner.proposal, on condition that the key holds the text
  * `expected`. An empty text means that the key must be absent. */
@@ -7107,11 +7108,7 @@ static bool port_is_taken(unsigned port) {
         if (is_neighbor && member->etcd_port == port)
             return true;
     }
-    int fd = socket_bind(node->sidecar.bind_host, port);
-    if (fd < 0)
-        return errno == EADDRINUSE;
-    close(fd);
-    return false;
+    return socket_bind_error(node->sidecar.bind_host, port) == EADDRINUSE;
 }
 
 /* Choose the port that we offer for etcd. We keep our previous port, or the one
@@ -7517,7 +7514,7 @@ static void view_step(struct etcd *etcd) {
     if (etcd_propose(etcd, &node->planner.proposal))
         return;
     if (etcd->call == CALL_NONE && node->now >= etcd->next_poll_at)
-        etcd_poll(etcd);
+        etcd_start_call(etcd, CALL_POLL, etcd_next_server(etcd), ETCD_POLL);
 }
 
 /* A standalone node has nobody to disagree with, so it needs no etcd. */
@@ -10139,16 +10136,6 @@ static void secret_load(const char *path) {
                   path);
 }
 
-/* Return the address that stands for all addresses of both families. */
-static const char *wildcard_address(void) {
-    int fd = socket_bind("::", 0);
-
-    if (fd < 0)
-        return "0.0.0.0"; /* This machine has no IPv6. */
-    close(fd);
-    return "::";
-}
-
 /* Check the flags against each other, and derive the node's settings from them.
  * Exit if they are invalid. */
 static void flags_apply(struct flags *flags) {
@@ -10161,8 +10148,10 @@ static void flags_apply(struct flags *flags) {
         exit_invalid_value("-host", flags->host);
     if (flags->listen == NULL)
         flags->listen = flags->host;
+
+    /* "::" serves IPv4 too, but only on a machine that supports IPv6. */
     if (host_is_wildcard(flags->listen))
-        flags->listen = wildcard_address();
+        flags->listen = socket_bind_error("::", 0) == 0 ? "::" : "0.0.0.0";
     if (flags->zone == NULL)
         flags->zone = flags->host;
     if (flags->secret_file != NULL)
