@@ -485,6 +485,11 @@ static void faults_stop(void) {
     sim.actors[FAULT_ACTOR].wake_at = NEVER;
     network_heal();
 
+    /* A restarted node learns of a seal only from a node that it can connect
+     * to, so a firewall in front of the seal's only holder freezes the view. */
+    if (sim.has_sidecars)
+        sim.firewalled_host = HOST_COUNT;
+
     for (unsigned i = 0; i < HOST_COUNT; i++) {
         struct host *host = &hosts[i];
 
