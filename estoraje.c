@@ -6881,8 +6881,12 @@ static void etcd_start_call(struct etcd *etcd, enum etcd_call call,
     etcd->call_started_runtime = node->runtime;
     etcd->call_view_number = node->view != NULL ? node->view->number : 0;
     etcd->conn = endpoint_connect(&server->endpoint, CONN_ETCD, NO_SLOT);
-    if (etcd->conn == NULL)
-        return; /* view_step() will treat this as a failure. */
+    if (etcd->conn == NULL) {
+        /* A failure makes us forget the address, so the call must fail now,
+         * before a lookup that is under way can finish. */
+        etcd_fail_call(etcd, etcd_unreachable);
+        return;
+    }
     buf_printf(&etcd->conn->out, "%s HTTP/1.0\r\nContent-Length: %zu\r\n\r\n%s",
                call == CALL_DISCOVER ? "GET /_etcd" : "POST /v3/kv/txn",
                strlen(body), body);
