@@ -1,10 +1,10 @@
 /*
  * sidecar.h - The etcd sidecars that the nodes start.
  *
- * A sidecar is configured by the flags that the server gives to etcd. The
- * sidecars with the same cluster token form a generation, which is a single
- * register. Raft is not simulated: a transaction takes effect at once if a
- * majority of the members is running and connected, and fails otherwise.
+ * A sidecar is configured by the arguments that the server gives to its script.
+ * The sidecars with the same directory name form a generation, which is a
+ * single register. Raft is not simulated: a transaction takes effect at once if
+ * a majority of the members is running and connected, and fails otherwise.
  *
  * A member's directory is a file on its host's disk. That file is empty until
  * the member has taken part in a transaction.
@@ -23,20 +23,22 @@ static struct inode *sidecar_directory(struct host *host) {
     return &host->disk.inodes[*sim_disk_entry(&host->disk, name)];
 }
 
-/* Start etcd, which creates its directory if the directory is missing. */
-static void sidecar_launch(struct host *host, const char *flags,
+/* Start etcd, which creates its directory if the directory is missing. The
+ * second word of the arguments is that directory, and the last word lists the
+ * members as NAME=URL. */
+static void sidecar_launch(struct host *host, const char *arguments,
                            struct handle *lifeline) {
     struct sim_sidecar *sidecar = &host->process.sidecar;
-    const char *token = text_after(flags, "--initial-cluster-token etcd-");
-    const char *members = text_after(flags, "--initial-cluster ");
+    const char *directory = text_after(arguments, " ");
+    const char *members = strrchr(arguments, ' ');
 
     if (sidecar->lifeline != NULL)
         run_fail("%s starts a second sidecar", host->name);
     *sidecar = (struct sim_sidecar){
         .lifeline = lifeline,
         .listens_at = sim_time() + random_between(MS, MAX_SIDECAR_START_TIME),
-        .generation = strtoull(token, NULL, 10)};
-    sscanf(text_after(flags, "--data-dir "), "%15s", sidecar->directory);
+        .generation = strtoull(text_after(directory, "etcd-"), NULL, 10)};
+    sscanf(directory, "%15s", sidecar->directory);
     for (const char *c = members; *c != '\0'; c++) {
         if (*c == '=')
             sidecar->member_count++;

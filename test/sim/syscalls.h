@@ -38,8 +38,8 @@ _Noreturn void __assert_fail(const char *expression, const char *file,
 #endif
 
 /* Start a shell, and return its process id. The server has two scripts. One
- * takes etcd's flags and runs etcd until its input is closed. The other takes
- * the name of an etcd directory and deletes the older directories. */
+ * takes etcd's settings and runs etcd until its input is closed. The other
+ * takes the name of an etcd directory and deletes the older directories. */
 static pid_t sys_start_shell(const char *argument, int input_fd) {
     enum { SHELL_PID = 2 };
 
