@@ -812,6 +812,7 @@ struct etcd {
     uint64_t grace_end_runtime;    /* A later failure means that it is down. */
     bool is_down;
 
+    uint64_t backoff_ms; /* Grows with each swap that another node wins. */
     uint64_t retry_at, next_poll_at, next_discovery_at;
     bool must_overwrite; /* An operator has used ?force on an external etcd. */
 };
@@ -6601,10 +6602,11 @@ static void view_adopt_proposal(const struct view *proposal) {
 #define ETCD_KEY "\"key\":\"ZXN0b3JhamUvdmlldw==\"" /* It is "estoraje/view". */
 #define ETCD_GET "{\"request_range\":{" ETCD_KEY "}}"
 
-#define ETCD_TIMEOUT_MS    1000
-#define ETCD_POLL_MS       1000
-#define ETCD_RETRY_MS      10
-#define ETCD_SLOW_RETRY_MS 100 /* While etcd is down. */
+#define ETCD_TIMEOUT_MS     1000
+#define ETCD_POLL_MS        1000
+#define ETCD_RETRY_MS       10
+#define ETCD_SLOW_RETRY_MS  100 /* While etcd is down. */
+#define ETCD_BACKOFF_MAX_MS 3000
 
 /* Failures are reported only after this long, which lets a server start up. */
 #define ETCD_GRACE_MS 2500
@@ -6830,6 +6832,16 @@ static void etcd_handle_result(struct etcd *etcd, const char *json) {
         view_free(view);
         return;
     }
+
+    /* Only one of the swaps against a view can succeed. If dozens of nodes all
+     * tried again at once, they would overload etcd. So a node that has lost
+     * waits for a random time, which grows as long as it keeps losing. */
+    bool has_lost =
+        etcd->call == CALL_SWAP && strstr(json, "succeeded") == NULL;
+    etcd->backoff_ms = has_lost ? min(3 * etcd->backoff_ms + ETCD_RETRY_MS,
+                                      ETCD_BACKOFF_MAX_MS)
+                                : 1;
+    etcd->retry_at = node->now + random_id() % etcd->backoff_ms;
     etcd_finish_call(etcd);
     view_adopt(view);
 }
@@ -9136,13 +9148,6 @@ static bool node_is_isolated(void) {
     return true;
 }
 
-/* Return what keeps this node from joining the cluster. */
-static const char *node_join_obstacle(void) {
-    if (node->planner.join_obstacle != NULL)
-        return node->planner.join_obstacle;
-    return node->etcd.is_down ? node->etcd.problem : "retry later";
-}
-
 /* Check that this node meets a requirement. Fill in `detail` if the error has
  * one. */
 static enum error node_check_requirement(enum requirement requirement,
@@ -9152,7 +9157,11 @@ static enum error node_check_requirement(enum requirement requirement,
     if (!node->recovery.is_startup_done)
         return ERR_READING_LOGS;
     if (node->my_slot == NO_SLOT) {
-        snprintf(detail, DETAIL_TEXT_MAX, "%s", node_join_obstacle());
+        const char *obstacle = node->planner.join_obstacle;
+
+        if (obstacle == NULL)
+            obstacle = node->etcd.is_down ? node->etcd.problem : "retry later";
+        strcpy(detail, obstacle);
         return ERR_NOT_A_MEMBER;
     }
     if (requirement == NEEDS_MEMBERSHIP)
@@ -10050,16 +10059,15 @@ static bool host_is_loopback(const char *host) {
  * That happens if -host was forgotten, or if it is a hostname that this machine
  * resolves to a loopback address. */
 static void exit_if_hidden_from(const struct endpoint *other) {
-    const struct flags *flags = &node->flags;
-    bool is_hidden = strcmp(flags->host, DEFAULT_HOST) == 0 ||
-                     host_is_loopback(flags->listen);
+    bool is_hidden = strcmp(node->flags.host, DEFAULT_HOST) == 0 ||
+                     host_is_loopback(node->flags.listen);
 
     if (is_hidden && !host_is_loopback(other->host))
         exit_with(EXIT_NO_RESTART,
                   "other nodes would not be able to reach this node at -host "
                   "%s; set -host to this machine's external address, and "
                   "-listen if it must bind a different one",
-                  flags->host);
+                  node->flags.host);
 }
 
 /* Make the founders' sidecars our etcd servers, and find our own entry. */
@@ -10143,8 +10151,6 @@ static void secret_load(const char *path) {
 /* Check the flags against each other, and derive the node's settings from them.
  * Exit if they are invalid. */
 static void flags_apply(struct flags *flags) {
-    struct member *self = &node->self;
-
     node->sync_always = strcmp(flags->sync, "always") == 0;
     if (!node->sync_always && strcmp(flags->sync, "second") != 0)
         exit_invalid_value("-sync", flags->sync);
@@ -10162,9 +10168,10 @@ static void flags_apply(struct flags *flags) {
         secret_load(flags->secret_file);
     flags_apply_cluster(flags);
 
-    snprintf(self->name, sizeof self->name, "%s", flags->name);
-    snprintf(self->zone, sizeof self->zone, "%s", flags->zone);
-    host_format(self->host, flags->host);
+    /* flag_set() has checked these lengths. */
+    strcpy(node->self.name, flags->name);
+    strcpy(node->self.zone, flags->zone);
+    host_format(node->self.host, flags->host);
 }
 
 /* ------------------------------------------------------------- Data directory
@@ -10767,15 +10774,6 @@ static void link_read(struct conn *link) {
     buf_shrink(&link->in);
 }
 
-/* Buffer a client's input. A client that has finished sending may still be
- * waiting for responses, so its connection stays open for now. */
-static void client_read(struct conn *conn, short events) {
-    if (events & (POLLHUP | POLLERR))
-        conn_close(conn);
-    else if (conn_receive(conn) != 0)
-        conn->client.has_input_ended = true;
-}
-
 /* Return true if a client has sent a request and is waiting for us. */
 static bool client_is_waiting(const struct client *client) {
     return client->has_pending_request || client->held_since != 0;
@@ -10843,7 +10841,12 @@ static void conn_handle_events(struct conn *conn, short events) {
         jobs_collect();
         break;
     case CONN_CLIENT:
-        client_read(conn, events);
+        /* A client that has finished sending may still be waiting for
+         * responses, so its connection stays open for now. */
+        if (events & (POLLHUP | POLLERR))
+            conn_close(conn);
+        else if (conn_receive(conn) != 0)
+            conn->client.has_input_ended = true;
         break;
     case CONN_ETCD:
         if (conn_receive(conn) != 0)

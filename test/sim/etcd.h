@@ -102,8 +102,9 @@ static bool sim_etcd_execute(struct etcd_register *etcd, const char *request) {
     if (sim_etcd.revision == ETCD_MAX_REVISIONS)
         run_fail("the view has changed %d times", ETCD_MAX_REVISIONS);
 
-    /* The server only searches for this field, so the rest is omitted. */
+    /* The server only searches for these fields, so the rest is omitted. */
     snprintf(sim_etcd.response, sizeof sim_etcd.response,
-             "HTTP/1.0 200 OK\r\n\r\n{[{\"value\":\"%s\"}]}", etcd->value);
+             "HTTP/1.0 200 OK\r\n\r\n{%s[{\"value\":\"%s\"}]}",
+             is_update ? "\"succeeded\":true," : "", etcd->value);
     return is_update;
 }
