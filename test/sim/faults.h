@@ -443,7 +443,12 @@ static void faults_step(unsigned unused) {
 static void faults_on_view_change(unsigned proposer) {
     struct actor *injector = &sim.actors[FAULT_ACTOR];
 
-    if (sim.script != SCRIPT_NONE)
+    /* A new cluster that is slow to converge is left alone. Each isolation can
+     * cause another generation of etcd, and each one takes longer. */
+    bool is_slow_start =
+        injector->wake_at == NEVER && sim.now > START_TIME + 5 * SECOND;
+
+    if (sim.script != SCRIPT_NONE || is_slow_start)
         return;
     if (injector->wake_at != NEVER && one_in(2))
         injector->wake_at = sim_time() + random_between(0, 20 * MS);
