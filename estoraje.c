@@ -269,7 +269,7 @@ struct log {
 
     /* Increases whenever the file is replaced or truncated, so that we can
      * recognize work, such as a sync, that was started on the old contents. */
-    uint64_t generation;
+    uint64_t file_id;
 
     /* Compaction may have removed records up to this version. */
     uint64_t compaction_horizon;
@@ -687,7 +687,7 @@ struct request_outcome {
     unsigned error_slot;       /* The node to name in ERR_DISK_FULL. */
     struct index_entry entry;  /* The record that a read returns, if any. */
     uint64_t version;          /* The outcome holds once this is committed. */
-    uint64_t log_generation;   /* The log that it is based on. */
+    uint64_t file_id;          /* The log that it is based on. */
     unsigned truncation_count; /* The partition's count at that time. */
 };
 
@@ -906,7 +906,7 @@ struct node {
 
     struct partition *partitions;
     unsigned partition_count;
-    uint64_t last_log_generation;
+    uint64_t last_file_id;
 
     struct disk_state disk;
     struct recovery recovery;
@@ -2042,7 +2042,7 @@ static void log_init(struct log *log, unsigned partition_id,
     *log = (struct log){.partition_id = partition_id,
                         .fd = -1,
                         .size = LOG_HEADER_SIZE,
-                        .generation = ++node->last_log_generation,
+                        .file_id = ++node->last_file_id,
                         .is_indexed = true};
     snprintf(log->name, sizeof log->name, "%03u.%s", partition_id, extension);
 }
@@ -2244,7 +2244,7 @@ struct job {
     bool syncs_directory;
     uint64_t new_size; /* Only for JOB_TRUNCATE. */
     unsigned partition_id;
-    uint64_t log_generation, last_version; /* When the job was submitted. */
+    uint64_t file_id, last_version; /* When the job was submitted. */
 
     /* For JOB_RESOLVE. */
     struct endpoint endpoint;
@@ -2353,7 +2353,7 @@ static void log_submit_job(struct log *log, struct job job) {
     job.fd = fcntl(log->fd, F_DUPFD_CLOEXEC, 0);
     job.syncs_directory = log->is_name_unsynced;
     job.partition_id = log->partition_id;
-    job.log_generation = log->generation;
+    job.file_id = log->file_id;
     job.last_version = log->last_version;
     log->job_started_runtime = node->runtime;
     log->has_job = job.fd >= 0 && job_submit(job);
@@ -2384,7 +2384,7 @@ static void log_start_truncate(struct log *log, uint64_t version) {
     if (!is_found || log_write_header(log) != 0)
         return;
 
-    log->generation = ++node->last_log_generation;
+    log->file_id = ++node->last_file_id;
     log_submit_job(log,
                    (struct job){.kind = JOB_TRUNCATE, .new_size = end.offset});
     if (!log->has_job)
@@ -2417,9 +2417,9 @@ static void log_finish_job(const struct job *job) {
     struct log *log = &partition->log;
 
     if (node->compaction.partition == partition &&
-        node->compaction.copy.generation == job->log_generation)
+        node->compaction.copy.file_id == job->file_id)
         log = &node->compaction.copy;
-    if (log->generation != job->log_generation)
+    if (log->file_id != job->file_id)
         return;
     partition_schedule(partition);
     log->has_job = false;
@@ -5796,9 +5796,9 @@ static bool compaction_must_abort(const struct compaction *compaction) {
     if (copy->io_error != 0)
         return true;
 
-    /* Generations come from one counter. So if the log has a newer generation
-     * than the copy, the log was truncated or discarded after we started. */
-    if (partition->log.generation >= copy->generation)
+    /* File ids come from one counter. So if the log has a higher id than the
+     * copy, the log was truncated or discarded after we started. */
+    if (partition->log.file_id >= copy->file_id)
         return true;
     return compaction->has_reached_end && !partition_can_compact(partition);
 }
@@ -7980,7 +7980,7 @@ static void request_execute(struct partition *partition,
                             ? request->origin_body
                             : client_encode_request(&request->origin->client);
     request->outcome = (struct request_outcome){
-        .log_generation = partition->log.generation,
+        .file_id = partition->log.file_id,
         .truncation_count = partition->truncation_count};
     switch (request->kind) {
     case REQUEST_READ:
@@ -8038,7 +8038,7 @@ static bool request_is_invalidated(const struct partition *partition,
     case REQUEST_NEW:
         return false;
     case REQUEST_EVALUATED:
-        return request->outcome.log_generation != partition->log.generation;
+        return request->outcome.file_id != partition->log.file_id;
     case REQUEST_APPENDED:
         /* After a truncation, the commit version can pass our record's version
          * although the record is gone. A compaction does not matter here. */
@@ -8782,7 +8782,7 @@ static const char help_text[] =
     "reserved.\n"
     "Append a line of a listing to $/ to reach its key.\n"
     "A web page can use this API only if -allowOrigin lists its origin.\n"
-    "A key can have up to 1024 bytes.\n";
+    "A key can be up to 1024 bytes.\n";
 
 static void render_help(struct buf *out) {
     for (const char *c = help_text; *c != '\0'; c++) {
@@ -8791,7 +8791,7 @@ static void render_help(struct buf *out) {
         else
             buf_add(out, c, 1);
     }
-    buf_printf(out, "A value can have up to %" PRIu64 " bytes.\n",
+    buf_printf(out, "A value can be up to %" PRIu64 " bytes.\n",
                node->flags.max_value);
 }
 
@@ -9093,7 +9093,7 @@ static void render_ring(struct buf *out) {
     buf_add_text(out, ring_html);
 }
 
-/* How far startup must have come before a request can succeed. */
+/* How far startup must have progressed before a request can succeed. */
 enum requirement { NEEDS_NOTHING, NEEDS_MEMBERSHIP, NEEDS_READINESS };
 
 static const struct page {
