@@ -7374,7 +7374,7 @@ static void etcd_follow_view(struct etcd *etcd) {
     etcd_end_call(etcd);
     etcd->generation = view->generation;
     etcd->server_count = 0;
-    etcd->next_poll_at = 0;
+    etcd->must_overwrite = false;
     sidecar_leave_generation(sidecar);
     for (unsigned slot = 0; slot < NODES_MAX; slot++) {
         const struct member *member = &view->members[slot];
@@ -7504,7 +7504,7 @@ static bool etcd_needs_discovery(const struct etcd *etcd) {
 }
 
 /* Make the next call to etcd, if one is due. This runs on every tick. */
-static void view_step(struct etcd *etcd) {
+static void etcd_step(struct etcd *etcd) {
     bool has_expired =
         etcd->conn == NULL ||
         node->runtime > etcd->call_started_runtime + ETCD_TIMEOUT_MS;
@@ -9422,7 +9422,9 @@ static struct slice client_encode_request(const struct client *client) {
 static void read_stale(struct request *request) {
     struct partition *partition = &node->partitions[request->partition_id];
 
-    read_evaluate(&partition->log, request);
+    /* During a truncation, the index may point beyond the end of the file. */
+    if (partition->log.is_indexed)
+        read_evaluate(&partition->log, request);
     bool has_no_copy = partition->state == PARTITION_UNASSIGNED &&
                        request->outcome.status == 404;
     if (has_no_copy || !partition->log.is_indexed) {
@@ -10619,7 +10621,6 @@ static void node_start(char **argv) {
     node->my_slot = NO_SLOT;
     node->now = now_ms();
 
-    node->planner.promote_after = node->now + PROMOTE_BATCH_MS;
     node->planner.bootstrap_after = node->now + BOOTSTRAP_DELAY_MS;
     node->etcd.grace_end_runtime = ETCD_GRACE_MS;
     node->self.incarnation = random_id();
@@ -11177,7 +11178,7 @@ static void loop_tick(struct loop *loop) {
     if (node_is_standalone())
         view_step_standalone();
     else
-        view_step(&node->etcd);
+        etcd_step(&node->etcd);
     if (node->view == NULL)
         return;
     peers_tick();

@@ -38,7 +38,7 @@ static void test_etcd_without_members_is_not_called(void **state) {
 
     (void)state;
     node = &local_node;
-    view_step(&node->etcd);
+    etcd_step(&node->etcd);
     assert_int_equal(node->etcd.call, CALL_NONE);
 }
 
