@@ -165,7 +165,7 @@
  *   last_version         Its newest record.
  *   synced_version       Records up to here are on this node's disk.
  *   commit_version       Records up to here are in every replica's log.
- *   durable_version      The same, and on every responsive replica's disk.
+ *   durable_version      Committed, and synced on every working disk.
  *   compaction_horizon   Up to here, old records may have been removed.
  *
  * Fields that end in _at, _since, _after or _until are now_ms() timestamps, and
@@ -809,7 +809,7 @@ struct etcd {
 
     unsigned empty_count;          /* Consecutive calls that found no view. */
     char problem[DETAIL_TEXT_MAX]; /* What went wrong most recently. */
-    uint64_t grace_end_runtime;    /* A later failure means that it is down. */
+    uint64_t grace_end_runtime;    /* After this, a failure is an outage. */
     bool is_down;
 
     uint64_t backoff_ms; /* Grows with each swap that another node wins. */
@@ -2613,8 +2613,8 @@ static void recovery_open(struct log *log) {
 static void recovery_truncate(struct log *log) {
     bool is_torn_write = log->last_version >= log->synced_version;
 
-    /* Any scan after startup follows a TRUNCATE message. The leader will then
-     * send us the records that we drop here. */
+    /* After startup, we scan records only because of a TRUNCATE message. The
+     * leader will then send us the records that we drop here. */
     if (!is_torn_write && !node->recovery.is_startup_done)
         exit_corrupt_log(log, log->size);
     server_log("warning",
@@ -3786,11 +3786,13 @@ static struct view *view_parse(struct slice text) {
  *
  *   node          Our identity: the cluster that the directory belongs to, and
  *                 its directory id. The logs are useless without this file.
+ *
  *   view          Our latest view, from which we start after a restart. Syncing
- *   it for every view would stall the event loop, so a power failure can
- *   destroy this file. view.synced   The fallback for that case. It is a view
- *   that may be older,
- *                 but that includes this node and says where etcd runs.
+ *                 every view would stall the event loop, so a power failure can
+ *                 destroy this file.
+ *
+ *   view.synced   The fallback for that case. This view may be older, but it
+ *                 includes this node and says where etcd runs.
  */
 
 #define ETCD_DIRECTORY_FORMAT "etcd-%" PRIu64 /* Ends with the generation. */
@@ -3871,13 +3873,15 @@ static void view_save(const struct view *old) {
         node->sidecar.awaits_space ||
         (old != NULL && old->generation != view->generation);
 
-    /* Rule E4. We create the directory before we save the view, so it must have
-     * been lost if it is missing after a restart. If the generation is already
-     * in use, we may be running from a backup that does not remember it. On a
-     * full disk, we save nothing until sidecar_step() tries again. */
-    bool is_unused = view->number <= view->generation + 1;
+    /* Rule E4. We create the directory before we save the view. A directory
+     * that is missing after a restart must therefore have been lost. We do not
+     * create one for a generation that is already in use, because we might be a
+     * backup of a member that has voted in it. If the disk is full, we save
+     * nothing until sidecar_step() tries again. */
+    bool is_generation_fresh = view->number <= view->generation + 1;
     node->sidecar.awaits_space = false;
-    if (is_new_generation && is_unused && own_directory_entry()->runs_etcd)
+    if (is_new_generation && is_generation_fresh &&
+        own_directory_entry()->runs_etcd)
         node->sidecar.awaits_space = !etcd_create_directory(view->generation);
     if (node->sidecar.awaits_space)
         return;
@@ -4366,9 +4370,10 @@ static bool handle_hello(struct conn *link, const struct message *message) {
         return false;
     }
     /* We cannot accept a link that was meant for our previous incarnation. The
-     * sender would credit our leases to a process that no longer exists. But it
-     * may have restarted from a view so old that it cannot even find etcd, so
-     * we send it ours. Its next message then closes the link. */
+     * sender would credit our leases to a process that no longer exists. We
+     * still send our view, because the sender's view may be too old for it to
+     * find etcd. The link stays unidentified, so we reject the next message on
+     * it. */
     if (message->hello.to_incarnation != node->self.incarnation) {
         peer_exchange_views(link, message->view_number);
         return true;
@@ -4429,14 +4434,14 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *
  *   State        What the node does              What ends the state
  *   ----------   -----------------------------   ----------------------------
- *   UNASSIGNED   Nothing. It keeps no log.       A view assigns the partition.
+ *   UNASSIGNED   Nothing.                        A view assigns the partition.
  *   WAITING      Nothing yet.                    Old leases expire (rule 4).
  *   RECOVERING   Replicates; requests wait.      All logs are equal (rule 1).
  *   ACTIVE       Replicates; serves requests.    The epoch ends.
  *
  * Every epoch starts in WAITING. A node "joins" the epoch when it moves on to
- * RECOVERING. A learner never gets further, because its promotion begins a new
- * epoch.
+ * RECOVERING. A learner stays in RECOVERING, and becomes ACTIVE only in the
+ * epoch that promotes it.
  *
  * MESSAGES
  *
@@ -4475,18 +4480,21 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *   4. A node joins a new epoch only when every lease that it has granted is
  *      harmless: the lease has expired, or its holder has exited or knows of
  *      the new epoch. Any other holder may still be serving reads.
- *   5. As soon as a learner has caught up, commits wait for it too, and it may
- *      not discard its log. A view could promote it at any moment.
+ *   5. A learner that has caught up may be promoted at any moment. So commits
+ *      wait for it too, and the leader does not let it start its copy over.
  *   6. A replica is evicted only if a quorum of the other replicas is healthier
  *      than it is. The leader makes this decision, or the next replica if the
- *      leader is the one in trouble. A replica may also evict itself.
+ *      leader is the one in trouble. A replica may also evict itself, on the
+ *      same condition. A healthy replica is dropped only when the replicas that
+ *      the ring assigns are in place.
  *   7. Compaction removes old records, up to a version that we call its
  *      horizon. A follower whose log ends before the horizon might miss a
  *      tombstone, so it discards its log and copies all of the leader's. That
  *      is a full resync.
  *   8. A restart begins a new epoch in all of the node's partitions, because
  *      the node may have lost records that it acknowledged. It has also
- *      forgotten its leases, so it waits as if it had just granted one.
+ *      forgotten which leases it granted, so it waits for one lease period
+ *      before it joins an epoch.
  *   9. One view promotes at most quorum - 1 learners in a partition, and a
  *      leader accepts learners only if its log is verified. Without these
  *      limits, new replicas could activate an epoch that none of the old
@@ -4494,9 +4502,9 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *
  * A log is verified when we know that it has every committed record. There are
  * two ways to know. Either the node has been a replica in an active epoch, or
- * it is the leader and every replica has sent a FETCH that is not ahead of its
- * log. A log stays verified until the node discards it, restarts or leaves the
- * replica set.
+ * it is the leader and every replica has reported a last version that is no
+ * higher than its own. A log stays verified until the node discards it,
+ * restarts or leaves the replica set.
  *
  * EXAMPLE: THE LEADER IS ISOLATED
  *
@@ -4537,24 +4545,25 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *
  * WHY COMMITTED RECORDS SURVIVE
  *
- * Suppose that record R has been committed. We show that every later active
- * epoch has R, by induction over the views.
+ * Suppose that record R has been committed. A node can lose R later, in a crash
+ * or by starting a full resync. We assume that in each replica set, at least
+ * one node that had R keeps it. We show that every later active epoch has R, by
+ * induction over the views.
  *
  *   1. When R was committed, every replica had it (rule 2).
  *   2. Only promotion adds a replica. The learner has copied a verified log
  *      (rule 9) and has every commit since then (rule 5), so it has R too.
  *   3. Every later replica set thus consists of nodes that have had R, and
- *      evictions leave at least a quorum of them (rule 6). Some may lose R, in
- *      a crash or by starting a full resync. We assume that at least one of
- *      them, B, does not.
+ *      evictions leave at least a quorum of them (rule 6). By our assumption,
+ *      one of them still has R. Call that node K.
  *   4. Before a log is verified or an epoch is activated, the leader compares
  *      all replicas' logs (rule 1). The most up-to-date log wins. It is at
- *      least as up to date as B's, so it ends at R or at a later record.
+ *      least as up to date as K's, so it ends at R or at a later record.
  *   5. Consider the leader that wrote the winning log's last record. If it led
  *      R's epoch, it had R. If it led a later epoch, it had R by induction.
  *      Logs are copied from the leader without gaps, so the winning log has R
  *      too. Compaction removes R only if a committed record has replaced it,
- *      and a half-finished copy of a compacted log counts as empty (rule 7).
+ *      and a half-finished copy of a compacted log counts as empty.
  *
  * WHY READS ARE NEVER STALE
  *
@@ -4568,18 +4577,17 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *      So no old replica has joined a later epoch (rules 4 and 8).
  *   3. The view that ends E promotes less than a quorum (rule 9), and a replica
  *      set keeps a quorum (rule 6). So the new set contains an old replica.
- *   4. To replace that old replica too, a later view would have to promote more
- *      learners. But no leader can accept one. An old replica that leads would
- *      first have to join the epoch. A new replica that leads would first have
- *      to verify its log, which takes a FETCH from the old replica.
+ *   4. That old replica could be replaced only after another promotion, which
+ *      needs a leader that accepts learners. An old replica cannot accept any,
+ *      because it has not joined the epoch. A new replica cannot either,
+ *      because it needs a FETCH from the old replica to verify its log.
  *   5. An epoch becomes active only when all of its replicas have joined it. So
  *      no epoch after E is active, and no write has been committed in one.
  *
  * A replica set is smaller than a quorum if the cluster has too few nodes or a
  * replication factor of one. Apart from ?force, only the leader of an active
- * epoch shrinks a set that far, and it stays in the set. Both arguments need
- * only one remaining old replica that has every committed record, and that
- * leader is such a replica.
+ * epoch shrinks a set that far, and it stays in the set. That leader is an old
+ * replica and has every committed record, which is all that either proof needs.
  *
  * WHAT IS DELIBERATELY NOT HANDLED
  *
@@ -5094,8 +5102,7 @@ partition_most_up_to_date_replica(const struct partition *partition) {
     for (unsigned i = 0; i < partition->leader.follower_count; i++) {
         const struct progress *progress = &partition->leader.followers[i];
 
-        /* A replica that we are streaming to has already been compared with
-         * us. */
+        /* We stream only to replicas that were not ahead of us. */
         if (progress->is_learner || progress->state == PROGRESS_STREAMING)
             continue;
         if (progress->state == PROGRESS_IDLE)
@@ -5292,9 +5299,9 @@ static void handle_truncate(struct partition *partition,
 
     assert(!partition_is_leader(partition));
 
-    /* We can get two TRUNCATEs in a row if a RETRY from leader_move_streams()
-     * crosses our FETCH, because we then send FETCH twice. The second one must
-     * not remove records that we have acknowledged since the first. */
+    /* If a RETRY from leader_move_streams() crosses our FETCH, we send FETCH
+     * twice and get two TRUNCATEs. Obeying the second one could remove records
+     * that we have acknowledged. */
     if (follower->state != FOLLOWER_HANDSHAKE) {
         follower_restart(follower);
         return;
@@ -5542,7 +5549,7 @@ static void partition_forget_link(struct partition *partition,
  * Each replica compacts its own log, independently of the others. Requests use
  * the old file until the last step:
  *
- *   1. Choose a log that is at least half garbage (compaction_start_next()).
+ *   1. Choose a log that has enough garbage (compaction_start_next()).
  *   2. Copy its live records to a new file, a few in each iteration of the
  *      event loop (compaction_copy_batch()).
  *   3. On reaching the end of the log, record its last version as the copy's
@@ -5972,8 +5979,9 @@ static bool partition_can_rebalance(const struct partition *partition) {
 }
 
 /* Step 1. Add the learners that have caught up. Return true if commits are
- * waiting for any learner (rule 5). If so, we must begin a new epoch even
- * without promoting that learner, or it could block writes forever. */
+ * waiting for any learner (rule 5). If so, the caller must begin a new epoch
+ * even if nobody was promoted, because only that stops commits from waiting for
+ * the learner. */
 static bool plan_promotions(const struct partition *partition,
                             struct replica_set *next) {
     bool has_caught_up_learner = false;
@@ -6147,8 +6155,8 @@ static void plan_replica_set(struct partition *partition,
         plan_forced_takeover(partition, next);
         return;
     }
-    /* Until these leases have expired, we would be unable to join a new
-     * epoch. */
+    /* We plan nothing until these leases have expired, since we could not join
+     * the new epoch before then. */
     if (node->now < node->untracked_leases_until)
         return;
 
@@ -6531,9 +6539,9 @@ static void membership_save(const struct view *old) {
         identity_save(state);
 }
 
-/* Switch to a view that etcd has accepted, unless it is NULL or outdated. This
- * takes ownership of the view. Exit if the view leaves no place for this
- * node. */
+/* Switch to a view, unless it is NULL or outdated. The view must have been
+ * accepted by etcd, unless it is forced or we are standalone. This takes
+ * ownership of the view. Exit if the view leaves no place for this node. */
 static void view_adopt(struct view *view) {
     struct view *old = node->view;
     bool was_member = node->my_slot != NO_SLOT;
@@ -7005,8 +7013,9 @@ static void sidecar_prepare(struct sidecar *sidecar) {
     bool is_founding =
         sidecar->server != NULL && node->identity != IDENTITY_JOINED;
 
-    /* etcd cannot bind to a hostname. If its URL names a host other than the
-     * one we listen on, we cannot tell which interface that is. */
+    /* etcd needs a numeric address to listen on. We use that of -listen if
+     * -listen, -host and our etcd URL all agree. Otherwise etcd listens on
+     * every interface. */
     bool has_own_host =
         sidecar->server == NULL ||
         strcmp(sidecar->server->endpoint.host, node->self.host) == 0;
@@ -7156,11 +7165,16 @@ static void sidecar_choose_port(const struct sidecar *sidecar) {
  * Each of these etcd clusters is called a generation, and its members never
  * change. To end a generation, a node stores a view in it that names the
  * members of the next one. We call that view a seal, because nothing is ever
- * stored after it. The next generation is numbered after the seal.
+ * stored after it. The next generation takes the seal's view number as its own
+ * number.
+ *
+ * A node proposes a seal when different nodes should run etcd, or when its own
+ * sidecar keeps failing (plan_seal()). An etcd member that rejoins from a new
+ * host proposes one too (plan_own_entry()).
  *
  * Generation 0 is the only one whose members are given on the command line. It
- * is either an external etcd, or the one in which the founders create the
- * cluster.
+ * is either an external etcd, which is never sealed, or the etcd in which the
+ * founders create the cluster. The founders seal theirs within seconds.
  *
  * EXAMPLE: ONE NODE GROWS TO THREE
  *
@@ -7170,8 +7184,8 @@ static void sidecar_choose_port(const struct sidecar *sidecar) {
  *     21   generation 7    A, B, C        This is the seal. A kills its
  *                                         sidecar, and all three start new
  *                                         ones.
- *     22   generation 21   A, B, C        Whichever sidecar responds first
- *                                         receives a copy of the seal.
+ *     22   generation 21   A, B, C        All three try to store a copy of the
+ *                                         seal in the new etcd. One succeeds.
  *     23   generation 21   A, B, C        Views change as usual again.
  *
  * It takes about a second to get from view 21 to view 22. No node can be
@@ -7184,13 +7198,14 @@ static void sidecar_choose_port(const struct sidecar *sidecar) {
  *   E2. A seal is never overwritten: no swap has a seal as its expected value.
  *   E3. The first view in a new generation is a copy of the previous
  *       generation's seal, with the number incremented. A member stores that
- *       view only if the key is absent, and only through its own sidecar. Any
- *       other address might already belong to a later generation.
- *   E4. A member creates its etcd directory only while the generation is new.
- *       If the directory is missing later, the member stays out and asks for
- *       another generation, because an etcd that forgets its votes is unsafe.
- *   E5. A node restarts from the view that it has saved, and never adopts an
- *       older one. An older or missing view in etcd counts as an outage.
+ *       view only if the key is absent. It uses its own sidecar, because
+ *       another member's port might already serve a later generation.
+ *   E4. A member creates its etcd directory only when it adopts the seal or the
+ *       view after it; see view_save(). If the directory is missing later, the
+ *       member stays out and asks for another generation, because an etcd that
+ *       forgets its votes is unsafe.
+ *   E5. A node restarts from the view that it has saved. If etcd holds an older
+ *       view, or none, the node treats etcd as down.
  *   E6. A cluster is created only if nothing suggests that it exists already;
  *       see node_may_bootstrap().
  *
@@ -7218,7 +7233,8 @@ static void sidecar_choose_port(const struct sidecar *sidecar) {
  *     still running can reach that node.
  *   - We cannot tell that an etcd directory was restored from a backup, or that
  *     a founder's disk was wiped during the seconds of generation 0. We rely on
- *     etcd, which exits if the other members remember more about it.
+ *     etcd itself, whose members exit if their peers remember entries that they
+ *     have lost.
  */
 
 #define ETCD_MEMBERS_MIN 3 /* We want at least this many, nodes permitting. */
@@ -7241,8 +7257,9 @@ static bool view_is_seal(const struct view *view) {
     return view->number == view->generation;
 }
 
-/* Return true if etcd is not ours to replace. In generation 0, every node
- * except a founder must assume that etcd is external. */
+/* Return true if etcd is not ours to replace. In generation 0, a node that is
+ * not a founder cannot tell whether etcd is external, so it assumes that it
+ * is. */
 static bool etcd_is_external(void) {
     return node->etcd.generation == 0 && node->sidecar.server == NULL;
 }
@@ -7331,9 +7348,8 @@ static bool etcd_is_moving(void) {
     return view_is_seal(node->view) || etcd_needs_replacement();
 }
 
-/* Turn `next`, which is an unchanged copy of the current view, into a seal if
- * etcd should be replaced now. Return true if so. Any node may propose a
- * seal. */
+/* If etcd should be replaced now, turn `next` into a seal and return true.
+ * `next` must not contain any other change. */
 static bool plan_seal(struct view *next) {
     bool is_stable =
         node->now >= node->planner.members_changed_at + SEAL_DELAY_MS;
@@ -7390,8 +7406,9 @@ static void etcd_follow_view(struct etcd *etcd) {
     server_log("info", "using etcd generation %" PRIu64 ": members=%u",
                etcd->generation, etcd->server_count);
 
-    /* If we have moved to another host, the other members could not reach our
-     * sidecar, so we do not run it. A sole member has no such problem. */
+    /* If we have moved, the view still has our old host, where the other
+     * members cannot reach us. We then run no sidecar. A sole member has no
+     * such peers, so it runs its sidecar on the new host. */
     if (sidecar->server != NULL && etcd->server_count == 1)
         strcpy(sidecar->server->endpoint.host, node->self.host);
     else if (strcmp(own_directory_entry()->host, node->self.host) != 0)
