@@ -6902,8 +6902,8 @@ static void etcd_start_call(struct etcd *etcd, enum etcd_call call,
     etcd->call_view_number = node->view != NULL ? node->view->number : 0;
     etcd->conn = endpoint_connect(&server->endpoint, CONN_ETCD, NO_SLOT);
     if (etcd->conn == NULL) {
-        /* A failure makes us forget the address, so the call must fail now,
-         * before a lookup that is under way can finish. */
+        /* A failure discards the resolved address. If we waited before failing,
+         * we could discard the result of the lookup that is under way. */
         etcd_fail_call(etcd, etcd_unreachable);
         return;
     }
@@ -6958,8 +6958,12 @@ static void etcd_swap(struct etcd *etcd, struct etcd_server *server,
  * leadership, and then kills the whole process group.
  */
 
-#define ETCD_FIRST_PORT        2379
-#define SIDECAR_START_LIMIT    3
+#define ETCD_FIRST_PORT 2379
+/* After this many starts, we ask for a new generation. The second limit applies
+ * once that has happened, and takes most of a minute to reach. */
+#define SIDECAR_START_LIMIT  3
+#define SIDECAR_SECOND_LIMIT 10
+
 #define SIDECAR_RESTART_MS     1000 /* Multiplied by the start count. */
 #define SIDECAR_RESTART_MAX_MS 10000
 
@@ -7370,7 +7374,7 @@ static void sidecar_leave_generation(struct sidecar *sidecar) {
     /* If the sidecar fails in the new generation too, we will wait longer
      * before we ask for another one. */
     if (sidecar->start_count >= sidecar->start_limit)
-        sidecar->start_limit *= 2;
+        sidecar->start_limit = SIDECAR_SECOND_LIMIT;
     sidecar->start_count = 0;
     sidecar->server = NULL;
     sidecar_kill(sidecar);
