@@ -2523,15 +2523,14 @@ static bool log_may_be_blank(const struct log *log) {
         return true;
 
     /* A standalone node's file always begins with the magic bytes. */
-    if (empty_log_contents().len > 0)
-        return false;
     if (file_length(log->fd) == 0)
-        return true;
+        return empty_log_contents().len == 0;
 
     /* There is data after the blank header. Most likely a power failure tore
      * the first write, but the disk could also have lost the header. We take
-     * that risk unless the cluster is configured to keep only one copy. */
-    return node->cluster.replication_factor > 1;
+     * that risk only if other nodes are meant to have a copy. */
+    return node->identity == IDENTITY_JOINED &&
+           node->cluster.replication_factor > 1;
 }
 
 /* What the beginning of a log's file says about the log. */
@@ -5777,7 +5776,7 @@ static void compaction_install(struct compaction *compaction) {
         return;
     }
     node->disk.free_bytes += log->size - copy->size;
-    memcpy(copy->name, log->name, sizeof copy->name);
+    strcpy(copy->name, log->name);
     copy->commit_version = log->commit_version;
 
     /* Both files have the same orphans, but only the log knows their age. */
@@ -5899,7 +5898,7 @@ static void view_announce_changes(const struct view *old) {
     buf_printf(&text, "adopted view %" PRIu64, node->view->number);
     for (unsigned slot = 0; old != NULL && slot < NODES_MAX; slot++)
         view_describe_member(&text, old, slot);
-    server_log("info", "%s", (const char *)text.data);
+    server_log("info", "%s", buf_string(&text));
     buf_free(&text);
 }
 
@@ -6462,7 +6461,7 @@ static void peer_reset(unsigned slot, const struct view *old) {
                           .announced_health = announced_health,
                           .last_heard_runtime = node->runtime,
                           .data_link_seen_at = node->now};
-    memcpy(peer->endpoint.host, member->host, sizeof member->host);
+    strcpy(peer->endpoint.host, member->host);
 }
 
 /* Bring our peers and the ring up to date with the current view's members. */
@@ -6537,6 +6536,11 @@ static void membership_save(const struct view *old) {
         view_save(old);
     if (node->identity != state)
         identity_save(state);
+
+    /* A standalone node never reads this file, but its presence shows that the
+     * file "node" must exist too. */
+    if (state == IDENTITY_STANDALONE)
+        view_write_file("view", UNSYNCED);
 }
 
 /* Switch to a view, unless it is NULL or outdated. The view must have been
@@ -6856,8 +6860,8 @@ static void etcd_handle_result(struct etcd *etcd, const char *json) {
 
 /* Take the URLs that the node in -join has returned as our servers. */
 static void etcd_handle_urls(struct etcd *etcd, const char *urls) {
-    if (!etcd_set_urls(etcd, slice_of(urls))) {
-        etcd->server_count = 0;
+    /* A standalone node returns an empty line. We then keep our old servers. */
+    if (*urls == '\n' || !etcd_set_urls(etcd, slice_of(urls))) {
         etcd_fail_call(etcd,
                        "is not in a cluster; start it with -initialCluster");
         return;
@@ -6964,8 +6968,7 @@ static void etcd_swap(struct etcd *etcd, struct etcd_server *server,
 #define SIDECAR_START_LIMIT  3
 #define SIDECAR_SECOND_LIMIT 10
 
-#define SIDECAR_RESTART_MS     1000 /* Multiplied by the start count. */
-#define SIDECAR_RESTART_MAX_MS 10000
+#define SIDECAR_RESTART_MS 1000 /* Multiplied by the start count. */
 
 /* $1 holds the words from sidecar_format_arguments(). The environment is
  * cleared, because proxy settings and ETCD_ variables would affect etcd. Fast
@@ -7102,8 +7105,7 @@ static void sidecar_step(struct sidecar *sidecar) {
     sidecar->pid = 0;
     sidecar_kill(sidecar); /* This ends the shell's background job. */
 
-    uint64_t delay_ms =
-        min(sidecar->start_count * SIDECAR_RESTART_MS, SIDECAR_RESTART_MAX_MS);
+    uint64_t delay_ms = sidecar->start_count * SIDECAR_RESTART_MS;
     if (sidecar->server == NULL || node->now < sidecar->down_since + delay_ms)
         return;
     sidecar->down_since = node->now;
@@ -7150,7 +7152,7 @@ static void sidecar_choose_port(const struct sidecar *sidecar) {
         port = own_directory_entry()->etcd_port;
     if (port == 0)
         port = ETCD_FIRST_PORT;
-    while (sidecar->pid == 0 &&
+    while (sidecar->can_run && sidecar->pid == 0 &&
            (port_is_taken(port) || port_is_taken(port + 1)))
         port += 2;
     node->self.etcd_port = sidecar->can_run ? port : 0;
@@ -10068,14 +10070,16 @@ static bool host_is_wildcard(const char *host) {
     return strcmp(host, "0.0.0.0") == 0 || strcmp(host, "::") == 0;
 }
 
-static bool host_is_loopback(const char *host) {
+/* Return true unless a host resolves to an address other than loopback. */
+static bool host_may_be_local(const char *host) {
     struct endpoint endpoint = endpoint_lookup(host, 0);
     const struct sockaddr_in *ipv4 = (void *)&endpoint.address;
     const struct sockaddr_in6 *ipv6 = (void *)&endpoint.address;
 
     if (endpoint.address.ss_family == AF_INET6)
         return IN6_IS_ADDR_LOOPBACK(&ipv6->sin6_addr);
-    return ntohl(ipv4->sin_addr.s_addr) >> 24 == 127;
+    return endpoint.address_len == 0 ||
+           ntohl(ipv4->sin_addr.s_addr) >> 24 == 127;
 }
 
 /* Exit if another node is on a different machine, but could not connect to us.
@@ -10083,9 +10087,9 @@ static bool host_is_loopback(const char *host) {
  * resolves to a loopback address. */
 static void exit_if_hidden_from(const struct endpoint *other) {
     bool is_hidden = strcmp(node->flags.host, DEFAULT_HOST) == 0 ||
-                     host_is_loopback(node->flags.listen);
+                     host_may_be_local(node->flags.listen);
 
-    if (is_hidden && !host_is_loopback(other->host))
+    if (is_hidden && !host_may_be_local(other->host))
         exit_with(EXIT_NO_RESTART,
                   "other nodes would not be able to reach this node at -host "
                   "%s; set -host to this machine's external address, and "
@@ -10659,7 +10663,7 @@ static void node_start(char **argv) {
 
     /* Some clients resolve "localhost" to ::1, so we also try to listen
      * there. */
-    if (host_is_loopback(flags->listen))
+    if (host_may_be_local(flags->listen))
         listener_open(CONN_CLIENT_LISTENER, "::1", node->self.port);
     if (node->identity == IDENTITY_JOINED)
         view_adopt(view_read_file("view"));

@@ -65,6 +65,28 @@ static void test_emptied_log_prevents_startup(void **state) {
     server_stop(node);
 }
 
+static void test_missing_identity_prevents_startup(void **state) {
+    struct server *node = start_node_with_three_keys();
+
+    (void)state;
+    server_stop(node);
+    run_in_data_dir(node, "rm node");
+    check_startup_fails(node, "node is missing");
+}
+
+/* A cluster node may discard such a log, but this one has the only copy. */
+static void test_zeroed_header_prevents_founding_a_cluster(void **state) {
+    struct server *node = start_node_with_three_keys();
+
+    (void)state;
+    server_stop(node);
+    run_in_data_dir(node,
+                    "dd if=/dev/zero of=000.log bs=64 count=1 conv=notrunc");
+    server_add_args(node, "-name a -initialCluster a=http://127.0.0.1:%d",
+                    port_reserve_pair());
+    check_startup_fails(node, "000.log is corrupt");
+}
+
 /* ---- Corrupt logs of a standalone node */
 
 static void test_intact_log_is_not_changed(void **state) {
@@ -406,6 +428,8 @@ int main(void) {
         isolated_test(test_missing_log_prevents_startup),
         isolated_test(test_directory_without_logs_prevents_startup),
         isolated_test(test_emptied_log_prevents_startup),
+        isolated_test(test_missing_identity_prevents_startup),
+        isolated_test(test_zeroed_header_prevents_founding_a_cluster),
         isolated_test(test_intact_log_is_not_changed),
         isolated_test(test_corrupt_value_does_not_revive_an_older_one),
         isolated_test(test_records_after_corrupt_ones_are_kept),
