@@ -272,6 +272,28 @@ static void test_wrong_join_url_is_explained(void **state) {
     check_join_problem(to_closed_port, "unreachable");
 }
 
+/* Node b runs no sidecar, so it asks the node in -join while etcd is down. */
+static void test_outdated_join_url_does_not_erase_etcd(void **state) {
+    struct server *founder = node_new("a");
+    struct server *standalone = node_new("standalone");
+
+    (void)state;
+    server_add_args(founder, "-initialCluster a=http://%s:%d", client_host,
+                    port_reserve_pair());
+    server_start_and_wait(founder);
+    server_start_and_wait(standalone);
+    struct server *member = start_node_that_joins("b", founder->port);
+    server_wait_ready(member);
+    server_kill(founder);
+    server_kill(member);
+
+    node_add_join_flag(member, standalone->port);
+    server_start(member);
+    server_wait_log(member, "not in a cluster");
+    server_start(founder);
+    server_wait_ready(member);
+}
+
 #define grown_cluster_test(function) \
     cmocka_unit_test_setup(function, grown_cluster_setup)
 
@@ -286,6 +308,7 @@ int main(void) {
     const struct CMUnitTest isolated[] = {
         isolated_test(test_unmounted_disks_do_not_found_a_new_cluster),
         isolated_test(test_wrong_join_url_is_explained),
+        isolated_test(test_outdated_join_url_does_not_erase_etcd),
     };
 
     sandbox_prefer_memory(1);
