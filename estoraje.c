@@ -6740,13 +6740,14 @@ static struct etcd_server *etcd_next_server(struct etcd *etcd) {
 }
 
 /* Choose the server for a swap. We prefer our own sidecar, because it cannot be
- * cut off from us, and skip the servers that are known to fail. */
+ * cut off from us, and skip the servers that are known to fail. If all of them
+ * fail, successive calls return each of them in turn. */
 static struct etcd_server *etcd_best_server(struct etcd *etcd) {
     struct etcd_server *server = node->sidecar.server;
 
-    if (server == NULL)
+    if (server == NULL || !etcd_server_works(server))
         server = etcd_next_server(etcd);
-    for (unsigned i = 0; i <= etcd->server_count && !etcd_server_works(server);
+    for (unsigned i = 0; i < etcd->server_count && !etcd_server_works(server);
          i++)
         server = etcd_next_server(etcd);
     return server;
@@ -7014,8 +7015,7 @@ static pid_t shell_start(const char *script, const char *argument,
 
 /* At startup, find out whether we can run etcd and where it should listen. */
 static void sidecar_prepare(struct sidecar *sidecar) {
-    const struct flags *flags = &node->flags;
-    struct endpoint endpoint = endpoint_lookup(flags->listen, 0);
+    struct endpoint endpoint = endpoint_lookup(node->flags.listen, 0);
     char address[INET6_ADDRSTRLEN] = "0.0.0.0";
     bool is_founding =
         sidecar->server != NULL && node->identity != IDENTITY_JOINED;
@@ -7026,7 +7026,7 @@ static void sidecar_prepare(struct sidecar *sidecar) {
     bool has_own_host =
         sidecar->server == NULL ||
         strcmp(sidecar->server->endpoint.host, node->self.host) == 0;
-    if (has_own_host && strcmp(flags->listen, flags->host) == 0)
+    if (has_own_host && strcmp(node->flags.listen, node->flags.host) == 0)
         getnameinfo((struct sockaddr *)&endpoint.address, endpoint.address_len,
                     address, sizeof address, NULL, 0, NI_NUMERICHOST);
     host_format(sidecar->bind_host, address);
