@@ -41,6 +41,7 @@ static int partition_setup(void **state) {
 static int partition_teardown(void **state) {
     (void)state;
     log_forget_records(the_log);
+    buf_free(&node->write_buffer);
     buf_free(&node->read_buffer);
     return fclose(log_file);
 }
@@ -110,6 +111,7 @@ static void advance_clock(uint64_t ms) {
 /* Rebuild the index and the orphan list from the file, as after a restart. */
 static void recover(void) {
     log_forget_records(the_log);
+    buf_free(&node->write_buffer);
     assert_true(recovery_scan(the_log, UINT64_MAX));
 }
 

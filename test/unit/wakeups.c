@@ -36,6 +36,7 @@ static int set_up_leader(void **state) {
 
 static int tear_down_leader(void **state) {
     (void)state;
+    buf_free(&node->write_buffer);
     log_forget_records(&partition.log);
     return 0;
 }
