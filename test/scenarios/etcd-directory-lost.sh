@@ -37,8 +37,10 @@ done
 : >"$dir/n2/etcd.log"
 expect_new_etcd 2 "$corrupt"
 
-# Later starts of etcd must not erase the reason for the first failure.
-grep -qiE 'wal.*(error|fail|EOF|cannot)|(fail|cannot).*wal' "$dir/n2/etcd.log" ||
+# Later starts of etcd must not erase the reason for the first failure. etcd 3.4
+# complains about its WAL, and etcd 3.5 just panics.
+grep -qiE 'wal.*(error|fail|EOF|cannot)|(fail|cannot).*wal|^panic' \
+    "$dir/n2/etcd.log" ||
     fail "etcd.log has lost the first error"
 
 pass_if_nothing_is_lost 2

@@ -111,7 +111,6 @@ static void advance_clock(uint64_t ms) {
 /* Rebuild the index and the orphan list from the file, as after a restart. */
 static void recover(void) {
     log_forget_records(the_log);
-    buf_free(&node->write_buffer);
     assert_true(recovery_scan(the_log, UINT64_MAX));
 }
 
