@@ -6618,7 +6618,7 @@ static void view_adopt_proposal(const struct view *proposal) {
 #define ETCD_POLL_MS        1000
 #define ETCD_RETRY_MS       10
 #define ETCD_SLOW_RETRY_MS  100 /* While etcd is down. */
-#define ETCD_BACKOFF_MAX_MS 3000
+#define ETCD_BACKOFF_MAX_MS 1000
 
 /* Failures are reported only after this long, which lets a server start up. */
 #define ETCD_GRACE_MS 2500
@@ -10700,7 +10700,7 @@ static void node_start(char **argv) {
 /* A client that has been idle for a while is "cold", and is polled less
  * often. */
 #define COLD_AFTER_MS 1000
-#define COLD_POLL_MS  5
+#define COLD_POLL_MS  20
 
 /* When we run out of file descriptors, a client that has been idle for this
  * long gives way to a new one. */
