@@ -6965,9 +6965,9 @@ static void etcd_swap(struct etcd *etcd, struct etcd_server *server,
 
 #define ETCD_FIRST_PORT 2379
 /* After this many starts, we ask for a new generation. The second limit applies
- * once that has happened, and takes most of a minute to reach. */
+ * once that has happened, and takes 15 seconds to reach. */
 #define SIDECAR_START_LIMIT  3
-#define SIDECAR_SECOND_LIMIT 10
+#define SIDECAR_SECOND_LIMIT 6
 
 #define SIDECAR_RESTART_MS 1000 /* Multiplied by the start count. */
 
