@@ -3873,10 +3873,10 @@ static void view_save(const struct view *old) {
         (old != NULL && old->generation != view->generation);
 
     /* Rule E4. We create the directory before we save the view. A directory
-     * that is missing after a restart must therefore have been lost. We do not
-     * create one for a generation that is already in use, because we might be a
-     * backup of a member that has voted in it. If the disk is full, we save
-     * nothing until sidecar_step() tries again. */
+     * that is missing after a restart must therefore have been lost. We create
+     * it only for the seal or the view after it. Any later, we might be a
+     * restored backup that has forgotten its votes. If the disk is full, we
+     * save nothing until sidecar_step() tries again. */
     bool is_generation_fresh = view->number <= view->generation + 1;
     node->sidecar.awaits_space = false;
     if (is_new_generation && is_generation_fresh &&
@@ -5004,7 +5004,7 @@ static void handle_commit(struct partition *partition,
 
     if (partition->follower.state != FOLLOWER_STREAMING)
         return; /* It was sent before our latest FETCH arrived. */
-    partition->has_been_active = true; /* This is how a learner finds out. */
+    partition->has_been_active = true; /* COMMIT implies an active epoch. */
     partition->durable_version = message->commit.durable_version;
     partition_request_sync(partition, message->commit.sync_request_version);
 
@@ -6452,7 +6452,7 @@ static void peer_reset(unsigned slot, const struct view *old) {
         node->untracked_leases_until =
             max(node->untracked_leases_until, peer->lease_granted_until);
 
-    /* Keep this if the slot stays in use, so that a return gets logged. */
+    /* Remember our last verdict, so that we log it when the node comes back. */
     enum health announced_health = old != NULL && member_exists(member)
                                        ? peer->announced_health
                                        : HEALTH_GOOD;
@@ -6907,8 +6907,8 @@ static void etcd_start_call(struct etcd *etcd, enum etcd_call call,
     etcd->call_view_number = node->view != NULL ? node->view->number : 0;
     etcd->conn = endpoint_connect(&server->endpoint, CONN_ETCD, NO_SLOT);
     if (etcd->conn == NULL) {
-        /* A failure discards the resolved address. If we waited before failing,
-         * we could discard the result of the lookup that is under way. */
+        /* We fail now, and not at the timeout. Failing clears the address, and
+         * by then the DNS lookup may have filled it in. */
         etcd_fail_call(etcd, etcd_unreachable);
         return;
     }
@@ -6964,8 +6964,8 @@ static void etcd_swap(struct etcd *etcd, struct etcd_server *server,
  */
 
 #define ETCD_FIRST_PORT 2379
-/* After this many starts, we ask for a new generation. The second limit applies
- * once that has happened, and takes 15 seconds to reach. */
+/* We ask for a new generation after three starts. If the sidecar fails in that
+ * generation too, we allow six starts, which take 15 seconds. */
 #define SIDECAR_START_LIMIT  3
 #define SIDECAR_SECOND_LIMIT 6
 
@@ -7204,8 +7204,9 @@ static void sidecar_choose_port(const struct sidecar *sidecar) {
  *   E2. A seal is never overwritten: no swap has a seal as its expected value.
  *   E3. The first view in a new generation is a copy of the previous
  *       generation's seal, with the number incremented. A member stores that
- *       view only if the key is absent. It uses its own sidecar, because
- *       another member's port might already serve a later generation.
+ *       view only if the key is absent. It writes through its own sidecar,
+ *       because another member may already run a later etcd that is still
+ *       empty.
  *   E4. A member creates its etcd directory only when it adopts the seal or the
  *       view after it; see view_save(). If the directory is missing later, the
  *       member stays out and asks for another generation, because an etcd that
@@ -7237,10 +7238,11 @@ static void sidecar_choose_port(const struct sidecar *sidecar) {
  *     make one node adopt a seal without etcd; see etcd_force_restart(). That
  *     overrides the argument above, so it is safe only if every node that is
  *     still running can reach that node.
- *   - We cannot tell that an etcd directory was restored from a backup, or that
- *     a founder's disk was wiped during the seconds of generation 0. We rely on
- *     etcd itself, whose members exit if their peers remember entries that they
- *     have lost.
+ *   - We cannot tell that an etcd directory was restored from a backup, that a
+ *     node was restored while its generation still holds its first view, or
+ *     that a founder's disk was wiped during the seconds of generation 0. We
+ *     rely on etcd itself, whose members exit if their peers remember entries
+ *     that they have lost.
  */
 
 #define ETCD_MEMBERS_MIN 3 /* We want at least this many, nodes permitting. */
@@ -7272,8 +7274,9 @@ static bool etcd_is_external(void) {
 
 /* ---- Choosing the members of etcd. */
 
-/* Return true if a node is a candidate. An etcd member stays a candidate while
- * it is unreachable, so that a mere restart does not cause a new generation. */
+/* Return true if a node could be chosen to run etcd. An etcd member stays a
+ * candidate while it is unreachable, so that a mere restart does not cause a
+ * new generation. */
 static bool member_is_etcd_candidate(unsigned slot) {
     const struct member *member = &node->view->members[slot];
 
@@ -7412,9 +7415,8 @@ static void etcd_follow_view(struct etcd *etcd) {
     server_log("info", "using etcd generation %" PRIu64 ": members=%u",
                etcd->generation, etcd->server_count);
 
-    /* If we have moved, the view still has our old host, where the other
-     * members cannot reach us. We then run no sidecar. A sole member has no
-     * such peers, so it runs its sidecar on the new host. */
+    /* If our host has changed, the other etcd members would dial the old one,
+     * so we run no sidecar. A sole member simply uses the new host. */
     if (sidecar->server != NULL && etcd->server_count == 1)
         strcpy(sidecar->server->endpoint.host, node->self.host);
     else if (strcmp(own_directory_entry()->host, node->self.host) != 0)
