@@ -11,7 +11,7 @@ REPOSITORY=$PWD
 ESTORAJE=$(realpath "$ESTORAJE")
 
 tested=
-left_out=
+not_installed=
 
 # recipe HEADING NUMBER
 # Print a code block of the README. The first one after the heading is number 1.
@@ -39,7 +39,7 @@ check() {
         "check_$check_name"
         tested="$tested $check_name"
     else
-        left_out="$left_out $check_name"
+        not_installed="$not_installed $check_name"
     fi
 }
 
@@ -240,4 +240,4 @@ start_cluster
 check haproxy command -v haproxy
 check caddy command -v caddy
 check systemd command -v systemd-analyze
-pass "tested:$tested${left_out:+; not installed:$left_out}"
+pass "tested:$tested${not_installed:+; not installed:$not_installed}"
