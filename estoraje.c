@@ -6179,6 +6179,9 @@ static void plan_replica_set(struct partition *partition,
 
 /* ---- Planning the members. */
 
+/* This is defined in "etcd sidecar". */
+static unsigned sidecar_choose_port(void);
+
 /* Plan the first view of a new cluster, in which we have slot 0 and hold every
  * partition. */
 static void plan_first_view(struct view *next) {
@@ -6235,10 +6238,13 @@ static void plan_own_entry(struct view *next, unsigned slot) {
     *entry = node->self;
     entry->status = previous.status;
     entry->runs_etcd = previous.runs_etcd;
-    if (entry->runs_etcd && strcmp(entry->host, previous.host) != 0)
-        next->generation = next->number;
-    else if (entry->runs_etcd)
+    if (entry->runs_etcd && strcmp(entry->host, previous.host) == 0) {
         entry->etcd_port = previous.etcd_port;
+        return;
+    }
+    entry->etcd_port = sidecar_choose_port();
+    if (entry->runs_etcd)
+        next->generation = next->number;
 }
 
 /* Add this process to the view. If our previous incarnation is a member, we
@@ -7127,35 +7133,43 @@ static void sidecar_step(struct sidecar *sidecar) {
         sidecar_start(sidecar);
 }
 
-/* Return true if a port is in use, or if another member on our host would use
- * it as soon as that member runs etcd. */
+/* Return true if another program listens on a port, or if the view reserves the
+ * port for another node on our host. A node with our name is either this node
+ * or the one that we are replacing, so its port is available. */
 static bool port_is_taken(unsigned port) {
     for (unsigned slot = 0; slot < NODES_MAX; slot++) {
         const struct member *member = &node->view->members[slot];
         bool is_neighbor = strcmp(member->host, node->self.host) == 0 &&
-                           member != own_directory_entry() &&
-                           !member_has_our_address(member);
+                           strcmp(member->name, node->self.name) != 0;
 
         if (is_neighbor && member->etcd_port == port)
             return true;
     }
-    return socket_bind_error(node->sidecar.bind_host, port) == EADDRINUSE;
+
+    /* While our sidecar is running, it is the program that holds our port. */
+    return node->sidecar.pid == 0 &&
+           socket_bind_error(node->sidecar.bind_host, port) == EADDRINUSE;
 }
 
-/* Choose the port that we offer for etcd. We keep our previous port, or the one
- * in -initialCluster, unless it is taken by something other than our
- * sidecar. */
-static void sidecar_choose_port(const struct sidecar *sidecar) {
-    unsigned port = node->self.etcd_port;
+/* Return the etcd port to put into our entry of the next view, or 0 if we
+ * cannot run etcd. We prefer our previous port, and then the one in
+ * -initialCluster.
+ *
+ * etcd does not start if two of its members have the same URL. The result must
+ * therefore not be kept for a later view, in which another node may have taken
+ * the port. */
+static unsigned sidecar_choose_port(void) {
+    unsigned port = own_directory_entry()->etcd_port;
 
+    if (!node->sidecar.can_run)
+        return 0;
     if (port == 0)
-        port = own_directory_entry()->etcd_port;
+        port = node->self.etcd_port;
     if (port == 0)
         port = ETCD_FIRST_PORT;
-    while (sidecar->can_run && sidecar->pid == 0 &&
-           (port_is_taken(port) || port_is_taken(port + 1)))
+    while (port_is_taken(port) || port_is_taken(port + 1))
         port += 2;
-    node->self.etcd_port = sidecar->can_run ? port : 0;
+    return port;
 }
 
 /* ---------------------------------------------------------------------- etcd
@@ -7370,7 +7384,7 @@ static bool plan_seal(struct view *next) {
     for (unsigned slot = 0; slot < NODES_MAX; slot++)
         next->members[slot].runs_etcd = replica_set_contains(&chosen, slot);
     next->generation = next->number;
-    next->members[node->my_slot].etcd_port = node->self.etcd_port;
+    next->members[node->my_slot].etcd_port = sidecar_choose_port();
     return true;
 }
 
@@ -7454,12 +7468,12 @@ static enum error etcd_force_restart(struct etcd *etcd) {
         etcd->must_overwrite = true;
         return ERR_NONE;
     }
-    if (node->self.etcd_port == 0 || slot == NO_SLOT)
+    if (!node->sidecar.can_run || slot == NO_SLOT)
         return ERR_CANNOT_RUN_ETCD;
     plan_forced_view(next);
     next->generation = next->number;
     next->members[slot].runs_etcd = true;
-    next->members[slot].etcd_port = node->self.etcd_port;
+    next->members[slot].etcd_port = sidecar_choose_port();
     view_adopt_proposal(next);
     return ERR_NONE;
 }
@@ -7536,9 +7550,6 @@ static void etcd_step(struct etcd *etcd) {
 
     if (etcd->call != CALL_NONE && has_expired)
         etcd_fail_call(etcd, etcd_unreachable);
-    if (node->view != NULL &&
-        (node->my_slot == NO_SLOT || sidecar_has_failed(&node->sidecar)))
-        sidecar_choose_port(&node->sidecar);
 
     /* A poll may be stuck at a paused server, so a swap does not wait for
      * it. */
