@@ -864,11 +864,6 @@ struct loop {
     unsigned idle_iterations; /* Counted only during shutdown. */
 };
 
-struct stats {
-    uint64_t responses[STATUS_LIMIT]; /* By HTTP status. */
-    uint64_t next_mismatch_warning_at;
-};
-
 struct node {
     struct flags flags;
     char secret[256]; /* The contents of -secretFile. */
@@ -898,6 +893,7 @@ struct node {
     /* Indexed by slot. peers[my_slot] holds our own report. The extra entry
      * makes that index valid even while my_slot is NO_SLOT. */
     struct peer peers[NODES_MAX + 1];
+    uint64_t next_mismatch_warning_at; /* See link_note_mismatch(). */
 
     /* We forget which leases we have granted when we restart, and when a peer's
      * slot passes to a new incarnation. Those leases all expire by this
@@ -917,7 +913,6 @@ struct node {
     struct workers workers;
     struct request_queue requests;
     struct loop loop;
-    struct stats stats;
 
     /* These buffers are reused to save allocations. */
     struct buf read_buffer;  /* See "Scans" in "Log storage". */
@@ -925,6 +920,7 @@ struct node {
     uint8_t receive_buffer[RECEIVE_SIZE];
 
     char http_date[32]; /* The Date header, updated once a second. */
+    uint64_t response_counts[STATUS_LIMIT]; /* By HTTP status. */
 };
 
 static struct node *node;
@@ -4348,12 +4344,12 @@ static void link_note_mismatch(const struct message *message,
 
     /* A rejected node retries many times a second, so we log only the first
      * rejection after a quiet period. */
-    if (node->now >= node->stats.next_mismatch_warning_at)
+    if (node->now >= node->next_mismatch_warning_at)
         server_log("warning",
                    "rejected a connection from a node that %s: "
                    "its_protocol=%u our_protocol=%d",
                    mismatch, message->protocol, PEER_PROTOCOL);
-    node->stats.next_mismatch_warning_at = node->now + REJECTION_QUIET_MS;
+    node->next_mismatch_warning_at = node->now + REJECTION_QUIET_MS;
 }
 
 /* Handle the first message on an inbound link. Return false to reject it. */
@@ -8409,7 +8405,7 @@ static void response_send_headers(struct conn *conn, unsigned status,
     struct http *http = &conn->client.http;
     struct buf *out = &conn->out;
 
-    node->stats.responses[status]++;
+    node->response_counts[status]++;
     if (node->flags.debug)
         server_log("debug", "request %.*s status=%u",
                    (int)http->request_line.len, http->request_line.data,
@@ -8749,12 +8745,6 @@ static void upload_encode_write(struct buf *out, const struct client *client,
     write_payload_encode(out, &payload);
 }
 
-/* A chunk has been committed. Make space for the next one. */
-static void upload_handle_chunk_stored(struct client *client) {
-    client->value_offset += client->body.len;
-    client->body.len = 0;
-}
-
 /* Send a chunk that has been read. If it could not be read, it is too late for
  * an error status, so we disconnect the client. */
 static void download_handle_chunk(struct conn *conn,
@@ -9029,10 +9019,10 @@ static void render_metrics(struct buf *out) {
                       "responses, by status.\n"
                       "# TYPE estoraje_http_requests_total counter\n");
     for (unsigned status = 0; status < STATUS_LIMIT; status++)
-        if (node->stats.responses[status] > 0)
+        if (node->response_counts[status] > 0)
             buf_printf(
                 out, "estoraje_http_requests_total{code=\"%u\"} %" PRIu64 "\n",
-                status, node->stats.responses[status]);
+                status, node->response_counts[status]);
 }
 
 /* A page for browsers, which polls /_cluster_status and draws the partitions as
@@ -9633,7 +9623,9 @@ static void client_handle_result(struct conn *conn,
     } else if (client->state == CLIENT_LISTING) {
         listing_add_result(client, result);
     } else if (client_is_at_chunk(client)) {
-        upload_handle_chunk_stored(client);
+        /* The chunk has been committed. Make space for the next one. */
+        client->value_offset += client->body.len;
+        client->body.len = 0;
     } else if (http_is_read(&client->http) && result->status == 200) {
         respond_value(conn, result->body);
     } else {
