@@ -611,6 +611,7 @@ struct conn {
     uint64_t input_awaited_since;
 
     uint64_t last_received_runtime;
+    uint64_t accept_after; /* A listener pauses at the connection limit. */
     struct buf in, out;
     struct client client; /* Only for CONN_CLIENT. */
     struct remote remote; /* Only for the two kinds of link. */
@@ -850,7 +851,7 @@ struct loop {
     struct conn **conns;
     struct pollfd *polls; /* In the same order as conns. */
     unsigned conn_count, conn_limit;
-    bool is_accept_paused; /* We are at the limit, and no client is idle. */
+
     uint64_t next_full_poll_at; /* See loop_poll(). */
     struct conn **scheduled;    /* To be visited at the end of the iteration. */
     size_t scheduled_count;
@@ -10708,8 +10709,9 @@ static void node_start(char **argv) {
 #define COLD_POLL_MS  20
 
 /* When we run out of file descriptors, a client that has been idle for this
- * long gives way to a new one. */
+ * long gives way to a new one. If there is none, the listener pauses. */
 #define DISPLACE_IDLE_MS 1000
+#define ACCEPT_PAUSE_MS  100
 
 /* The budget for all clients' buffers together. */
 #define CLIENT_MEMORY_MAX (256 * MIB)
@@ -10813,11 +10815,11 @@ static bool client_is_waiting(const struct client *client) {
 /* We are out of file descriptors, so disconnect the client that has been idle
  * the longest. Otherwise idle connections could lock out everyone else. If all
  * clients are busy, stop accepting for a while. */
-static void listener_make_space(struct loop *loop) {
+static void listener_make_space(struct conn *listener) {
     struct conn *idlest = NULL;
 
-    for (unsigned i = 0; i < loop->conn_count; i++) {
-        struct conn *conn = loop->conns[i];
+    for (unsigned i = 0; i < node->loop.conn_count; i++) {
+        struct conn *conn = node->loop.conns[i];
 
         if (conn->kind != CONN_CLIENT || conn->is_dead ||
             client_is_waiting(&conn->client))
@@ -10828,12 +10830,12 @@ static void listener_make_space(struct loop *loop) {
     if (idlest != NULL && node->now >= idlest->last_io_at + DISPLACE_IDLE_MS)
         conn_close(idlest);
     else
-        loop->is_accept_paused = true;
+        listener->accept_after = node->now + ACCEPT_PAUSE_MS;
 }
 
 /* Accept waiting connections, as long as there are fewer than `limit` in
  * all. */
-static void listener_accept(const struct conn *listener, enum conn_kind kind,
+static void listener_accept(struct conn *listener, enum conn_kind kind,
                             unsigned limit) {
     for (int i = 0; i < ACCEPT_BATCH; i++) {
         bool is_at_limit = node->loop.conn_count >= limit;
@@ -10845,7 +10847,7 @@ static void listener_accept(const struct conn *listener, enum conn_kind kind,
         }
         /* Only on the first attempt do we know that a connection is waiting. */
         if (i == 0 && (is_at_limit || is_out_of_files(errno)))
-            listener_make_space(&node->loop);
+            listener_make_space(listener);
         return;
     }
 }
@@ -10906,7 +10908,7 @@ static bool client_wants_input(const struct conn *conn) {
 
 /* Return the events to poll a connection for. */
 static short conn_wanted_events(const struct conn *conn) {
-    bool wants_input = true;
+    bool wants_input = node->now >= conn->accept_after;
     bool wants_output = conn_unsent_bytes(conn) > 0 || conn->client.is_paused;
 
     /* A connection that is still scheduled has not used its last input. */
@@ -10914,8 +10916,7 @@ static short conn_wanted_events(const struct conn *conn) {
         return 0;
     if (conn->kind == CONN_CLIENT)
         wants_input = client_wants_input(conn);
-    if (conn->kind == CONN_CLIENT_LISTENER)
-        wants_input = !node->loop.is_accept_paused;
+
     return (short)((wants_input ? POLLIN : 0) | (wants_output ? POLLOUT : 0));
 }
 
@@ -11126,7 +11127,6 @@ static void loop_housekeeping(struct loop *loop) {
     strftime(node->http_date, sizeof node->http_date,
              "%a, %d %b %Y %H:%M:%S GMT", &utc);
 
-    loop->is_accept_paused = false;
     conns_check_timeouts(loop);
 
     for (unsigned i = 0; i < node->partition_count; i++)
