@@ -4180,7 +4180,7 @@ static struct node_report report_parse(struct slice body) {
 
     if (slice_split(&body, '\0', &text))
         sscanf((const char *)text.data,
-               "%d %d %d %" SCNu64 " %" SCNu64 " %249[^\n]",
+               "%d %d %d %" SCNu64 " %" SCNu64 " %399[^\n]",
                &report.is_disk_full, &report.is_sync_overdue,
                &report.declines_leadership, &report.keys, &report.bytes,
                report.disk_problem);
