@@ -265,6 +265,41 @@ static void test_idle_clients_do_not_lock_out_a_new_one(void **state) {
     server_stop(node);
 }
 
+/* Return the CPU time that a node's event loop has used. */
+static long cpu_time_ms(const struct server *node) {
+    char path[MAX_PATH];
+    size_t len;
+
+    snprintf(path, sizeof path, "/proc/%d/schedstat", (int)node->pid);
+    char *text = file_read(path, &len);
+    if (text == NULL)
+        skip_because("the kernel does not provide %s", path);
+    long nanoseconds = strtol(text, NULL, 10);
+    free(text);
+    return nanoseconds / 1000000;
+}
+
+/* The connections that cannot be accepted keep the peer port readable. */
+static void test_node_sleeps_when_its_peer_port_is_full(void **state) {
+    enum { CONNECTIONS = 600, OBSERVATION_MS = 1000 };
+
+    (void)state;
+    require_connections(CONNECTIONS);
+    struct server *node =
+        server_new_wrapped("node", "sh -c 'ulimit -n 1024 && exec \"$@\"' sh");
+    server_start_and_wait(node);
+    struct server peer_side = {.port = node->peer_port};
+    for (int i = 0; i < CONNECTIONS; i++)
+        clients_add(&peer_side);
+
+    long before_ms = cpu_time_ms(node);
+    sleep_ms(OBSERVATION_MS);
+    long used_ms = cpu_time_ms(node) - before_ms;
+    check(used_ms < OBSERVATION_MS / 3, "the node was busy for %ld ms",
+          used_ms);
+    server_stop(node);
+}
+
 #define many_clients_test(function) \
     cmocka_unit_test_teardown(function, clients_teardown)
 
@@ -276,6 +311,7 @@ int main(void) {
         many_clients_test(test_small_stalled_uploads_count_toward_the_budget),
         many_clients_test(test_slow_tiny_uploads_are_not_disconnected),
         many_clients_test(test_idle_clients_do_not_lock_out_a_new_one),
+        many_clients_test(test_node_sleeps_when_its_peer_port_is_full),
     };
 
     harness_init(300);
