@@ -3077,10 +3077,13 @@ static bool listing_parse_query(struct listing *listing, struct buf *prefix,
 
 /* ---- Preconditions and ranges. */
 
-/* Return false if an If-Match or If-None-Match header is empty or lacks quotes,
- * which are the usual mistakes. Any other malformed tag never matches. */
+/* Return false if an If-Match or If-None-Match header is empty or lacks its
+ * opening or closing quote, which are the usual mistakes. Any other malformed
+ * tag never matches. */
 static bool etag_list_is_valid(struct slice list) {
-    return list.data == NULL || slice_equals(list, "*") ||
+    if (list.data == NULL || slice_equals(list, "*"))
+        return true;
+    return slice_strip_last(&list, '"') &&
            memchr(list.data, '"', list.len) != NULL;
 }
 

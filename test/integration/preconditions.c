@@ -87,6 +87,10 @@ static void test_unquoted_etag_is_rejected(void **state) {
     (void)state;
     CHECK_PIPELINE({
         {"PUT /{key}", "If-Match: abc\r\n", .content = "1", .status = 400},
+        {"PUT /{key}", "If-None-Match: \"abc\r\n", .content = "1",
+         .status = 400},
+        {"PUT /{key}", "If-None-Match: abc\"\r\n", .content = "1",
+         .status = 400},
         {"GET /{key}", .status = 404},
     });
 }
