@@ -9451,19 +9451,24 @@ static struct slice client_encode_request(const struct client *client) {
     return buf_slice(out);
 }
 
+static bool client_wants_stale_read(const struct client *client) {
+    return client->route == ROUTE_KEY && http_is_read(&client->http) &&
+           query_has_flag(client->http.query, "stale");
+}
+
 /* Execute a ?stale read from our own log, without waiting for anything. */
 static void read_stale(struct request *request) {
     struct partition *partition = &node->partitions[request->partition_id];
+    struct log *log = &partition->log;
+    bool has_copy =
+        partition->state != PARTITION_UNASSIGNED || log->last_version > 0;
 
     /* During a truncation, the index may point beyond the end of the file. */
-    if (partition->log.is_indexed)
-        read_evaluate(&partition->log, request);
-    bool has_no_copy = partition->state == PARTITION_UNASSIGNED &&
-                       request->outcome.status == 404;
-    if (has_no_copy || !partition->log.is_indexed) {
+    if (!has_copy || !log->is_indexed) {
         request_fail(request, ERR_NO_LOCAL_COPY, "");
         return;
     }
+    read_evaluate(log, request);
     request_complete(partition, request);
 
     /* The value is corrupt, and we must not ask another replica. */
@@ -9483,8 +9488,7 @@ static void client_start_key_request(struct conn *conn) {
         .origin = conn};
 
     large_value_prepare_request(client, &request);
-    if (request.kind == REQUEST_READ &&
-        query_has_flag(client->http.query, "stale"))
+    if (client_wants_stale_read(client))
         read_stale(&request);
     else
         request_start(&request);
@@ -9672,6 +9676,16 @@ static void respond_admin(struct conn *conn, enum error error) {
         respond_error(conn, error, "");
 }
 
+/* Return true if we can execute a request from what is on our disk. A node that
+ * restarts while etcd is down cannot become a member, but its operator must be
+ * able to read what is left and to recover etcd. */
+static bool client_can_be_served_locally(const struct client *client) {
+    if (node->view == NULL || !node->recovery.is_startup_done)
+        return false;
+    return client->route == ROUTE_ETCD_RESTART ||
+           client_wants_stale_read(client);
+}
+
 /* Execute a request whose body, or the next chunk of whose body, has
  * arrived. */
 static void client_execute(struct conn *conn) {
@@ -9683,8 +9697,7 @@ static void client_execute(struct conn *conn) {
         page != NULL ? page->requirement : NEEDS_MEMBERSHIP;
     char detail[DETAIL_TEXT_MAX];
 
-    /* Without etcd, a node that has restarted cannot become a member. */
-    if (client->route == ROUTE_ETCD_RESTART && node->view != NULL)
+    if (client_can_be_served_locally(client))
         requirement = NEEDS_NOTHING;
     enum error error = node_check_requirement(requirement, detail);
 
@@ -9815,7 +9828,7 @@ static bool client_read_headers(struct conn *conn) {
  * true as long as it is being held. The event loop steps the client again when
  * we have joined, and once a second until then. */
 static bool client_hold_during_startup(struct client *client) {
-    if (node->my_slot != NO_SLOT)
+    if (node->my_slot != NO_SLOT || client_can_be_served_locally(client))
         return false;
     if (client->route != ROUTE_KEY && client->route != ROUTE_LISTING)
         return false;

@@ -90,6 +90,9 @@ static void test_node_failure_blocks_requests_until_etcd_returns(void **state) {
     server_wait_response(nodes[NODE3], "/_health", 200, "", TIMEOUT_MS);
     int status = request_status(nodes[NODE3]->port, "GET", "/sample/1");
     check(status == 503, "a restarted node returned %d", status);
+    server_wait_response(nodes[NODE3], "/sample/1?stale", 200, "", TIMEOUT_MS);
+    status = request_status(nodes[NODE3]->port, "GET", "/_ready?stale");
+    check(status == 503, "/_ready?stale returned %d", status);
 
     print_step("etcd returns");
     etcd_start();
