@@ -10125,6 +10125,7 @@ static void exit_if_hidden_from(const struct endpoint *other) {
 /* Make the founders' sidecars our etcd servers, and find our own entry. */
 static void flags_parse_initial_cluster(const struct flags *flags) {
     struct slice list = slice_of(flags->initial_cluster), url, name;
+    char view_path[4096];
 
     while (comma_list_next(&list, &url)) {
         struct etcd_server *server = NULL;
@@ -10141,7 +10142,11 @@ static void flags_parse_initial_cluster(const struct flags *flags) {
         if (!flags->add)
             node->sidecar.server = server;
     }
-    if (node->sidecar.server == NULL && !flags->add)
+
+    /* A node that has saved a view needs nothing from the list. */
+    snprintf(view_path, sizeof view_path, "%s/view.synced", flags->data_path);
+    bool is_founder = !flags->add && access(view_path, F_OK) != 0;
+    if (is_founder && node->sidecar.server == NULL)
         exit_with(EXIT_NO_RESTART,
                   "this node (%s) is not listed in -initialCluster; list it, "
                   "or use -join to join a running cluster",

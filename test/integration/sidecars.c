@@ -239,6 +239,27 @@ static void test_unmounted_disks_do_not_found_a_new_cluster(void **state) {
     check_node_serves_keys(nodes[A]);
 }
 
+/* Node b gets the flags of the founder, which do not mention b. */
+static void test_member_restarts_with_an_outdated_founder_list(void **state) {
+    struct server *founder = node_new("a");
+    struct server *member = node_new("b");
+    struct server *restarted = node_new("b");
+    int etcd_port = port_reserve_pair();
+
+    (void)state;
+    server_add_args(founder, "-initialCluster a=http://%s:%d", client_host,
+                    etcd_port);
+    server_start_and_wait(founder);
+    node_add_join_flag(member, founder->port);
+    server_start_and_wait(member);
+    server_stop(member);
+
+    server_add_args(restarted, "-dataPath %s -initialCluster a=http://%s:%d",
+                    member->dir, client_host, etcd_port);
+    server_start(restarted);
+    server_wait_ready(restarted);
+}
+
 /* ---- Mistakes in -join */
 
 static struct server *start_node_that_joins(const char *name, int port) {
@@ -307,6 +328,7 @@ int main(void) {
     };
     const struct CMUnitTest isolated[] = {
         isolated_test(test_unmounted_disks_do_not_found_a_new_cluster),
+        isolated_test(test_member_restarts_with_an_outdated_founder_list),
         isolated_test(test_wrong_join_url_is_explained),
         isolated_test(test_outdated_join_url_does_not_erase_etcd),
     };
