@@ -751,12 +751,6 @@ struct disk_state {
     unsigned reserve_count;  /* How many of the reserve files exist. */
 };
 
-/* Reading the logs from disk; see "Background I/O and recovery". */
-struct recovery {
-    bool is_needed;       /* Some log is waiting to be indexed. */
-    bool is_startup_done; /* Every log has been indexed once. */
-};
-
 /* A node compacts one log at a time. */
 struct compaction {
     struct partition *partition; /* NULL if no compaction is running. */
@@ -904,9 +898,11 @@ struct node {
     struct partition *partitions;
     unsigned partition_count;
     uint64_t last_file_id;
+    bool needs_recovery; /* Some log is waiting to be indexed. */
+    bool has_read_logs;  /* Every log has been indexed once since startup. */
 
     struct disk_state disk;
-    struct recovery recovery;
+
     struct compaction compaction;
     struct planner planner;
     struct etcd etcd;
@@ -2431,7 +2427,7 @@ static void log_finish_job(const struct job *job) {
     }
     if (job->kind == JOB_TRUNCATE) {
         log_forget_records(log);
-        node->recovery.is_needed = true;
+        node->needs_recovery = true;
         return;
     }
 
@@ -2611,7 +2607,7 @@ static void recovery_truncate(struct log *log) {
 
     /* After startup, we scan records only because of a TRUNCATE message. The
      * leader will then send us the records that we drop here. */
-    if (!is_torn_write && !node->recovery.is_startup_done)
+    if (!is_torn_write && !node->has_read_logs)
         exit_corrupt_log(log, log->size);
     server_log("warning",
                "truncating %s: file=%s offset=%" PRIu64 " bytes=%" PRIu64,
@@ -2669,8 +2665,8 @@ static void recovery_step(void) {
         if (!log->is_indexed || now_ms() >= deadline)
             return;
     }
-    node->recovery.is_needed = false;
-    node->recovery.is_startup_done = true;
+    node->needs_recovery = false;
+    node->has_read_logs = true;
 }
 
 /* --------------------------------------------------------------- HTTP parser
@@ -6380,7 +6376,7 @@ static void partitions_create(unsigned count) {
     free(node->partitions);
     node->partitions = xcalloc(count, sizeof *node->partitions);
     node->partition_count = count;
-    node->recovery.is_needed = true;
+    node->needs_recovery = true;
     for (unsigned i = 0; i < count; i++) {
         struct partition *partition = &node->partitions[i];
         struct log interrupted_compaction;
@@ -6977,9 +6973,9 @@ static void etcd_swap(struct etcd *etcd, struct etcd_server *server,
 
 #define SIDECAR_RESTART_MS 1000 /* Multiplied by the start count. */
 
-/* $1 holds the words from sidecar_format_arguments(). The environment is
- * cleared, because proxy settings and ETCD_ variables would affect etcd. Fast
- * elections shorten failover, and dropping old views saves memory. */
+/* $1 holds the words from sidecar_start(). The environment is cleared, because
+ * proxy settings and ETCD_ variables would affect etcd. Fast elections shorten
+ * failover, and dropping old views saves memory. */
 static const char sidecar_script[] =
     "set -f; set -- $1; name=$1 dir=$2 host=$3 bind=$4 port=$5 members=$6; "
     "exec 3<&0; { read -r line; kill $$ && sleep 0.1; kill -9 0; } <&3 "
@@ -7052,36 +7048,31 @@ static void sidecar_prepare(struct sidecar *sidecar) {
         etcd_create_directory(0);
 }
 
-/* Append the words that describe our etcd member to sidecar_script. */
-static void sidecar_format_arguments(struct buf *out,
-                                     const struct sidecar *sidecar) {
-    const struct etcd *etcd = &node->etcd;
-
-    buf_printf(out, "member%td %s %s %s %u ", sidecar->server - etcd->servers,
-               sidecar->directory, sidecar->server->endpoint.host,
-               sidecar->bind_host, sidecar->server->endpoint.port);
-    for (unsigned i = 0; i < etcd->server_count; i++) {
-        const struct endpoint *endpoint = &etcd->servers[i].endpoint;
-
-        buf_printf(out, "member%u=http://%s:%u,", i, endpoint->host,
-                   endpoint->port + 1);
-    }
-    out->len--; /* Remove the last comma. */
-}
-
+/* Start sidecar_script, and pass it the words that describe our etcd member. */
 static void sidecar_start(struct sidecar *sidecar) {
-    struct buf arguments = {0};
+    const struct etcd *etcd = &node->etcd;
+    struct buf words = {0};
     int lifeline[2];
 
     if (pipe(lifeline) != 0)
         return;
     sidecar->lifeline_fd = lifeline[1];
     fcntl(sidecar->lifeline_fd, F_SETFD, FD_CLOEXEC);
-    sidecar_format_arguments(&arguments, sidecar);
-    sidecar->pid =
-        shell_start(sidecar_script, buf_string(&arguments), lifeline[0]);
+
+    buf_printf(&words, "member%td %s %s %s %u ",
+               sidecar->server - etcd->servers, sidecar->directory,
+               sidecar->server->endpoint.host, sidecar->bind_host,
+               sidecar->server->endpoint.port);
+    for (unsigned i = 0; i < etcd->server_count; i++) {
+        const struct endpoint *endpoint = &etcd->servers[i].endpoint;
+
+        buf_printf(&words, "member%u=http://%s:%u,", i, endpoint->host,
+                   endpoint->port + 1);
+    }
+    words.len--; /* Remove the last comma. */
+    sidecar->pid = shell_start(sidecar_script, buf_string(&words), lifeline[0]);
     close(lifeline[0]);
-    buf_free(&arguments);
+    buf_free(&words);
 }
 
 /* Kill the sidecar, if there is one. sidecar_step() notices when it is gone. */
@@ -7317,8 +7308,8 @@ static unsigned etcd_candidate_cost(unsigned slot,
     return cost;
 }
 
-/* Add the best remaining candidate to a set, if there is one. */
-static void etcd_choose_one(struct replica_set *chosen) {
+/* Return the best candidate that has not been chosen yet, or NO_SLOT. */
+static unsigned etcd_best_candidate(const struct replica_set *chosen) {
     unsigned best_slot = NO_SLOT, best_cost = UINT32_MAX;
 
     for (unsigned slot = 0; slot < NODES_MAX; slot++) {
@@ -7331,17 +7322,23 @@ static void etcd_choose_one(struct replica_set *chosen) {
             best_cost = cost;
         }
     }
-    if (best_slot != NO_SLOT)
-        chosen->slots[chosen->count++] = (uint8_t)best_slot;
+    return best_slot;
 }
 
-/* Return the nodes that should run etcd. */
+/* Return the slots of the nodes that should run etcd. We want three of them, or
+ * as many as a partition has replicas, so that etcd survives as many failures
+ * as the data does. */
 static struct replica_set etcd_choose_members(void) {
     struct replica_set chosen = {0};
 
-    for (unsigned i = 0;
-         i < max(ETCD_MEMBERS_MIN, node->cluster.replication_factor); i++)
-        etcd_choose_one(&chosen);
+    while (chosen.count <
+           max(ETCD_MEMBERS_MIN, node->cluster.replication_factor)) {
+        unsigned slot = etcd_best_candidate(&chosen);
+
+        if (slot == NO_SLOT)
+            break;
+        chosen.slots[chosen.count++] = (uint8_t)slot;
+    }
 
     /* An even number tolerates no more failures than the odd one below it. */
     if (chosen.count > 0 && chosen.count % 2 == 0)
@@ -7651,11 +7648,6 @@ static void client_handle_result(struct conn *conn,
                                  const struct result *result);
 
 /* ---- Returning a result. */
-
-/* A 404 only says that a key is absent, so it does not count as an error. */
-static bool result_is_error(const struct result *result) {
-    return result->status >= 400 && result->status != 404;
-}
 
 /* Deliver a result to the request's origin, which ends the request. */
 static void request_respond(struct request *request, struct result result) {
@@ -9184,7 +9176,7 @@ static enum error node_check_requirement(enum requirement requirement,
                                          char detail[DETAIL_TEXT_MAX]) {
     if (requirement == NEEDS_NOTHING)
         return ERR_NONE;
-    if (!node->recovery.is_startup_done)
+    if (!node->has_read_logs)
         return ERR_READING_LOGS;
     if (node->my_slot == NO_SLOT) {
         const char *obstacle = node->planner.join_obstacle;
@@ -9625,11 +9617,15 @@ static void client_handle_result(struct conn *conn,
                                  const struct result *result) {
     struct client *client = &conn->client;
 
+    /* A 404 only says that a key is absent, so it does not count as an
+     * error. */
+    bool is_error = result->status >= 400 && result->status != 404;
+
     client->has_pending_request = false;
     conn_schedule(conn);
     if (client->state == CLIENT_DOWNLOAD) {
         download_handle_chunk(conn, result);
-    } else if (result_is_error(result)) {
+    } else if (is_error) {
         respond_message(conn, result->status, result->body);
     } else if (client->state == CLIENT_LISTING) {
         listing_add_result(client, result);
@@ -9680,7 +9676,7 @@ static void respond_admin(struct conn *conn, enum error error) {
  * restarts while etcd is down cannot become a member, but its operator must be
  * able to read what is left and to recover etcd. */
 static bool client_can_be_served_locally(const struct client *client) {
-    if (node->view == NULL || !node->recovery.is_startup_done)
+    if (node->view == NULL || !node->has_read_logs)
         return false;
     return client->route == ROUTE_ETCD_RESTART ||
            client_wants_stale_read(client);
@@ -10264,23 +10260,9 @@ static void identity_parse(const char *text, unsigned *format) {
             node->identity = state;
 }
 
-/* Choose the settings of the cluster that we might create. If we join an
- * existing cluster instead, its view overrides them. */
-static void cluster_generate(struct cluster *cluster,
-                             const struct flags *flags) {
-    cluster->id = random_id();
-    cluster->hash_secret[0] = random_id();
-    cluster->hash_secret[1] = random_id();
-    cluster->replication_factor =
-        flags->replicas != 0 ? (unsigned)flags->replicas : DEFAULT_REPLICAS;
-    cluster->partition_count = flags->partitions != 0
-                                   ? (unsigned)flags->partitions
-                                   : DEFAULT_PARTITIONS;
-}
-
 /* Load our identity from the file "node", or create one in a new directory.
  * Return the directory's disk format. */
-static unsigned identity_load(void) {
+static unsigned identity_load(const struct flags *flags) {
     struct buf text = {0};
     unsigned format = DISK_FORMAT;
     bool is_intact = state_file_read("node", &text);
@@ -10294,11 +10276,21 @@ static unsigned identity_load(void) {
         if (is_expected)
             exit_with(EXIT_FAILURE,
                       "%s/node is missing or corrupt; restore it from a backup",
-                      node->flags.data_path);
+                      flags->data_path);
         node->self.directory_id = random_id();
     }
-    if (!node_has_logs())
-        cluster_generate(&node->cluster, &node->flags);
+    if (node_has_logs())
+        return format;
+
+    /* Choose the settings of the cluster that we might create. If we join an
+     * existing cluster instead, its view overrides them. */
+    node->cluster = (struct cluster){
+        .id = random_id(),
+        .hash_secret = {random_id(), random_id()},
+        .replication_factor =
+            flags->replicas != 0 ? (unsigned)flags->replicas : DEFAULT_REPLICAS,
+        .partition_count = flags->partitions != 0 ? (unsigned)flags->partitions
+                                                  : DEFAULT_PARTITIONS};
     return format;
 }
 
@@ -10326,7 +10318,7 @@ static void directory_open(const char *path) {
 
     /* An earlier process may have crashed before it synced its files' names. */
     fsync(node->disk.directory_fd);
-    unsigned format = identity_load();
+    unsigned format = identity_load(&node->flags);
     if (node->identity == IDENTITY_JOINED && node_is_standalone() &&
         !node->flags.salvage)
         exit_with(EXIT_FAILURE,
@@ -10339,7 +10331,7 @@ static void directory_open(const char *path) {
     if (node_has_logs() || node_is_standalone())
         partitions_create(node->cluster.partition_count);
     else
-        node->recovery.is_startup_done = true;
+        node->has_read_logs = true;
 
     /* The old format had no files for empty logs, and a single reserve file. */
     if (format == OLD_DISK_FORMAT && node_has_logs()) {
@@ -11221,7 +11213,7 @@ static void loop_tick(struct loop *loop) {
     clients_limit_memory(loop);
     etcd_follow_view(&node->etcd);
     sidecar_step(&node->sidecar);
-    if (!node->recovery.is_startup_done)
+    if (!node->has_read_logs)
         return;
 
     /* The peer port stays closed during recovery, which tells the other nodes
@@ -11258,7 +11250,7 @@ static void loop_iterate(struct loop *loop) {
     uint64_t elapsed_ms = now_ms() - node->now;
 
     node->now += elapsed_ms;
-    if (node->recovery.is_startup_done)
+    if (node->has_read_logs)
         node->runtime += min(elapsed_ms, RUNTIME_STEP_MAX_MS);
     loop->has_more_work = false;
 
@@ -11269,7 +11261,7 @@ static void loop_iterate(struct loop *loop) {
     if (node->now >= loop->last_tick_at + TICK_MS)
         loop_tick(loop);
     if (node->view != NULL && node->now >= loop->next_heartbeat_at &&
-        node->recovery.is_startup_done)
+        node->has_read_logs)
         loop_heartbeat(loop);
 
     /* A fast tick only steps the partitions and the requests again. */
@@ -11278,7 +11270,7 @@ static void loop_iterate(struct loop *loop) {
         memset(loop->is_partition_scheduled, true, node->partition_count);
     }
 
-    if (node->recovery.is_needed)
+    if (node->needs_recovery)
         recovery_step();
     if (node->view != NULL)
         partitions_step(loop);
@@ -11381,7 +11373,7 @@ static void NORETURN shutdown_finish(const struct loop *loop) {
             !log->is_indexed)
             continue;
         if (now_ms() > loop->stopping_since + SHUTDOWN_SYNC_MS)
-            continue;
+            break;
         if (fsync(log->fd) == 0) {
             log->synced_version = log->last_version;
             log_write_header(log);
