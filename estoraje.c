@@ -141,8 +141,8 @@
 #endif
 
 #define ARRAY_LENGTH(array) (sizeof(array) / sizeof((array)[0]))
-#define NORETURN            __attribute__((noreturn))
-#define PRINTF_LIKE         __attribute__((format(printf, 2, 3)))
+
+#define PRINTF_LIKE __attribute__((format(printf, 2, 3)))
 
 /* ----------------------------------------------------------- Data structures
  *
@@ -1023,7 +1023,7 @@ static void PRINTF_LIKE server_log(const char *level, const char *format, ...) {
 #define EXIT_NO_RESTART 2
 
 /* Explain to the operator why this node cannot continue, and exit. */
-static void NORETURN PRINTF_LIKE exit_with(int code, const char *format, ...) {
+static _Noreturn void PRINTF_LIKE exit_with(int code, const char *format, ...) {
     va_list args;
 
     va_start(args, format);
@@ -1032,7 +1032,7 @@ static void NORETURN PRINTF_LIKE exit_with(int code, const char *format, ...) {
     exit(code);
 }
 
-static void NORETURN panic(const char *reason) {
+static _Noreturn void panic(const char *reason) {
     server_log("fatal", "%s", reason);
     abort();
 }
@@ -1559,12 +1559,10 @@ static bool disk_is_full(void) {
 /* Free some space by deleting a reserve file. Return false, deleting nothing,
  * if at most `keep_count` reserve files are left. */
 static bool disk_release_reserve(unsigned keep_count) {
-    struct disk_state *disk = &node->disk;
-
-    if (disk->reserve_count <= keep_count)
+    if (node->disk.reserve_count <= keep_count)
         return false;
-    disk->reserve_count--;
-    unlink(reserve_names[disk->reserve_count]);
+    node->disk.reserve_count--;
+    unlink(reserve_names[node->disk.reserve_count]);
     return true;
 }
 
@@ -2483,7 +2481,7 @@ static void jobs_collect(void) {
     "restore the directory from a backup, or run estoraje -dataPath %s " \
     "-salvage, which keeps whatever is readable"
 
-static void NORETURN exit_corrupt_log(const struct log *log, uint64_t offset) {
+static _Noreturn void exit_corrupt_log(const struct log *log, uint64_t offset) {
     const char *path = node->flags.data_path;
 
     exit_with(EXIT_FAILURE,
@@ -2491,7 +2489,7 @@ static void NORETURN exit_corrupt_log(const struct log *log, uint64_t offset) {
               log->name, offset, path);
 }
 
-static void NORETURN exit_other_format(const char *name, unsigned format) {
+static _Noreturn void exit_other_format(const char *name, unsigned format) {
     exit_with(EXIT_FAILURE,
               "%s/%s has disk format %u, but this program uses format %d; run "
               "the version of estoraje that wrote it",
@@ -5570,18 +5568,15 @@ static void partition_forget_link(struct partition *partition,
 #define NEARLY_FULL_MARGIN      (8 * RECORD_MAX) /* For writes in flight. */
 
 static bool disk_is_nearly_full(void) {
-    const struct disk_state *disk = &node->disk;
-
     return disk_is_full() ||
-           disk->free_bytes < 2 * disk->headroom_bytes + NEARLY_FULL_MARGIN;
+           node->disk.free_bytes <
+               2 * node->disk.headroom_bytes + NEARLY_FULL_MARGIN;
 }
 
 /* Return true if the followers allow us to compact now. We normally wait until
  * all of them have been sent the whole log. If disk space is short, we do not
  * wait for a learner, which then has to start its copy over. */
 static bool partition_can_compact(const struct partition *partition) {
-    const struct leader *leader = &partition->leader;
-
     /* A slow node can stay a learner for a long time, so learners compact too.
      * They need to have received COMMIT, and to be past the leader's
      * horizon. */
@@ -5591,8 +5586,8 @@ static bool partition_can_compact(const struct partition *partition) {
                !log_is_partial_copy(&partition->log);
     if (!partition_is_leader(partition))
         return partition_is_active(partition);
-    for (unsigned i = 0; i < leader->follower_count; i++) {
-        const struct progress *progress = &leader->followers[i];
+    for (unsigned i = 0; i < partition->leader.follower_count; i++) {
+        const struct progress *progress = &partition->leader.followers[i];
         bool is_space_short = disk_is_nearly_full() ||
                               node->peers[progress->slot].report.is_disk_full;
         bool has_backlog = progress->state == PROGRESS_STREAMING &&
@@ -5731,11 +5726,10 @@ static bool compaction_can_install(const struct compaction *compaction) {
  * other follower should continue, so we make it send FETCH again. */
 static void leader_move_streams(struct partition *partition,
                                 uint64_t new_size) {
-    struct leader *leader = &partition->leader;
     struct message retry = partition_message(partition, MESSAGE_RETRY);
 
-    for (unsigned i = 0; i < leader->follower_count; i++) {
-        struct progress *progress = &leader->followers[i];
+    for (unsigned i = 0; i < partition->leader.follower_count; i++) {
+        struct progress *progress = &partition->leader.followers[i];
 
         if (progress->state != PROGRESS_STREAMING)
             continue;
@@ -5793,14 +5787,13 @@ static void compaction_install(struct compaction *compaction) {
 
 static bool compaction_must_abort(const struct compaction *compaction) {
     const struct partition *partition = compaction->partition;
-    const struct log *copy = &compaction->copy;
 
-    if (copy->io_error != 0)
+    if (compaction->copy.io_error != 0)
         return true;
 
     /* File ids come from one counter. So if the log has a higher id than the
      * copy, the log was truncated or discarded after we started. */
-    if (partition->log.file_id >= copy->file_id)
+    if (partition->log.file_id >= compaction->copy.file_id)
         return true;
     return compaction->has_reached_end && !partition_can_compact(partition);
 }
@@ -7765,10 +7758,10 @@ write_check_preconditions(struct log *log, const struct index_entry *entry,
 /* Return a replica that has no space for `size` more bytes, or NO_SLOT. */
 static unsigned partition_find_full_disk(const struct partition *partition,
                                          uint64_t size) {
-    const struct disk_state *disk = &node->disk;
-    bool are_we_full = disk_is_full() ||
-                       disk->free_bytes < disk->headroom_bytes + size ||
-                       disk->free_bytes < partition->log.index.live_bytes;
+    bool are_we_full =
+        disk_is_full() ||
+        node->disk.free_bytes < node->disk.headroom_bytes + size ||
+        node->disk.free_bytes < partition->log.index.live_bytes;
 
     for (unsigned rank = 0; rank < partition->replicas->count; rank++) {
         unsigned slot = partition->replicas->slots[rank];
@@ -7844,11 +7837,9 @@ static void write_execute(struct partition *partition, struct request *request,
  * leader's, and rule 1 would return the leadership to us. */
 static bool
 partition_is_transferring_leadership(const struct partition *partition) {
-    const struct etcd *etcd = &node->etcd;
-
-    if (etcd->call != CALL_SWAP || etcd->is_down)
+    if (node->etcd.call != CALL_SWAP || node->etcd.is_down)
         return false;
-    if (node->runtime >= etcd->call_started_runtime + TRANSFER_PAUSE_MS)
+    if (node->runtime >= node->etcd.call_started_runtime + TRANSFER_PAUSE_MS)
         return false;
     return node->planner.proposal.replica_sets[partition->id].slots[0] !=
            node->my_slot;
@@ -10050,8 +10041,8 @@ static const struct flag *flag_find(const char *argument) {
     exit_with(EXIT_NO_RESTART, "unknown option %s (see -help)", argument);
 }
 
-static void NORETURN exit_invalid_value(const char *argument,
-                                        const char *value) {
+static _Noreturn void exit_invalid_value(const char *argument,
+                                         const char *value) {
     const struct flag *flag = flag_find(argument);
 
     exit_with(EXIT_NO_RESTART, "invalid value \"%s\" for -%s (%s)", value,
@@ -11365,7 +11356,7 @@ static bool shutdown_step(struct loop *loop) {
 
 /* Sync the logs and exit. If time runs out, the kernel writes the rest
  * later. */
-static void NORETURN shutdown_finish(const struct loop *loop) {
+static _Noreturn void shutdown_finish(const struct loop *loop) {
     for (unsigned i = 0; i < node->partition_count; i++) {
         struct log *log = &node->partitions[i].log;
 
