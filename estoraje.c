@@ -1933,19 +1933,19 @@ static void index_insert(struct index *index, struct hash hash,
     if (is_crowded || index_is_occupied(index, index->capacity - 1))
         index_resize(index, index->home_count + index->home_count / 8 + 8);
 
-    struct index_entry entry = {.hash = hash.primary,
-                                .hash_extra = (uint32_t)hash.extra,
-                                .offset = offset,
-                                .size = record->encoded.len & ENTRY_SIZE_MASK,
-                                .kind = record->kind & ENTRY_KIND_MASK};
+    /* Shift the entries between our position and the next gap to the right. */
+    uint32_t position = index_seek(index, hash.primary);
+    uint32_t gap = position;
+    while (index_is_occupied(index, gap))
+        gap++;
+    struct index_entry *entry = &index->entries[position];
+    memmove(entry + 1, entry, (gap - position) * sizeof *entry);
 
-    /* Each entry displaces the next one, until an entry lands in a gap. */
-    for (uint32_t i = index_seek(index, hash.primary); entry.size != 0; i++) {
-        struct index_entry displaced = index->entries[i];
-
-        index->entries[i] = entry;
-        entry = displaced;
-    }
+    *entry = (struct index_entry){.hash = hash.primary,
+                                  .hash_extra = (uint32_t)hash.extra,
+                                  .offset = offset,
+                                  .size = record->encoded.len & ENTRY_SIZE_MASK,
+                                  .kind = record->kind & ENTRY_KIND_MASK};
     index->count++;
     if (record->kind == RECORD_CHUNK)
         index->chunk_count++;
