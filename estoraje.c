@@ -10607,9 +10607,6 @@ static void signals_install(void) {
         signal(SIGHUP, SIG_IGN); /* We were started by nohup. */
     signal(SIGPIPE, SIG_IGN);
     signal(SIGXFSZ, SIG_IGN);
-
-    /* This avoids zombies, including those that we inherit in a container. */
-    signal(SIGCHLD, SIG_IGN);
 }
 
 static void workers_start(struct workers *workers) {
@@ -10662,10 +10659,13 @@ static void node_start(char **argv) {
     node->planner.bootstrap_after = node->now + BOOTSTRAP_DELAY_MS;
     node->etcd.grace_end_runtime = ETCD_GRACE_MS;
     node->self.incarnation = random_id();
+    signals_install();
     directory_open(flags->data_path);
     if (node->is_clustered && flags->etcd == NULL)
         sidecar_prepare(&node->sidecar);
-    signals_install();
+
+    /* This avoids zombies, including those that we inherit in a container. */
+    signal(SIGCHLD, SIG_IGN);
     workers_start(&node->workers);
 
     /* Rule 8: our previous incarnation may have just granted a lease. */

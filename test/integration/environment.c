@@ -249,6 +249,19 @@ static void test_cluster_ignores_wall_clock_and_environment(void **state) {
     servers_stop_cluster(nodes, NODES);
 }
 
+/* ---- Resource limits */
+
+/* The reserve files are larger than this limit, which is in blocks. */
+static void test_file_size_limit_does_not_kill_the_node(void **state) {
+    struct server *node =
+        server_new_wrapped("node", "sh -c 'ulimit -f 1024 && exec \"$@\"' sh");
+
+    (void)state;
+    server_add_args(node, "-partitions 4");
+    server_start_and_wait(node);
+    server_stop(node);
+}
+
 int main(void) {
     const struct CMUnitTest tests[] = {
         isolated_test(test_unread_log_pipe_does_not_block_the_node),
@@ -261,6 +274,7 @@ int main(void) {
         isolated_test(test_wildcard_listen_address_serves_both_families),
         isolated_test(test_listing_accepts_a_form_encoded_prefix),
         isolated_test(test_cluster_ignores_wall_clock_and_environment),
+        isolated_test(test_file_size_limit_does_not_kill_the_node),
     };
 
     harness_init(300);
