@@ -6693,7 +6693,7 @@ static bool url_parse(const char *url, struct endpoint *endpoint) {
     if (fields < 2 || strchr(",/\n", next) == NULL)
         return false;
     host_format(endpoint->host, host);
-    return endpoint->port > 1 && endpoint->port <= PORT_MAX;
+    return endpoint->port > 0 && endpoint->port <= PORT_MAX;
 }
 
 /* Add a server to the list, and return it for the caller to fill in. */
@@ -9916,7 +9916,7 @@ static const struct flag {
      "unique node name: up to 64 letters, digits and .:-_"},
     {"host", FLAG_WORD, FIELD(host), HOST_MAX, DEFAULT_HOST,
      "address or hostname where others reach this node; see -listen"},
-    {"listen", FLAG_TEXT, FIELD(listen), 0, NULL,
+    {"listen", FLAG_WORD, FIELD(listen), HOST_MAX, NULL,
      "address to bind; default: -host"},
     {"port", FLAG_PORT, FIELD(port), PORT_MAX, "8000",
      "port for clients, up to 65535; 0 picks a free one"},

@@ -51,6 +51,7 @@ static void test_invalid_value_is_a_usage_error(void **state) {
     check_usage_error("-maxValue 8193M", "maxValue");
     check_usage_error("-maxValue 99999999999999999999", "maxValue");
     check_usage_error("-sync often", "sync");
+    check_usage_error("-listen a/b", "listen");
     check_usage_error("-allowOrigin example.com", "allowOrigin");
     check_usage_error("-allowOrigin https://example.com/", "allowOrigin");
     check_usage_error("-etcd nonsense", "etcd");
@@ -60,7 +61,7 @@ static void test_invalid_value_is_a_usage_error(void **state) {
 
 static void test_cluster_flags_exclude_each_other(void **state) {
     (void)state;
-    check_usage_error("-join http://127.0.0.1:8 -etcd http://127.0.0.1:9",
+    check_usage_error("-join http://127.0.0.1:1 -etcd http://127.0.0.1:9",
                       "combined");
     check_usage_error("-join http://127.0.0.1:8 "
                       "-initialCluster node1=http://127.0.0.1:9",
