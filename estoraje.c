@@ -1396,9 +1396,9 @@ static const struct {
                           "this node is still reading its logs; retry later"},
     [ERR_NOT_A_MEMBER] = {503, "this node has not joined the cluster yet: %s"},
     [ERR_CATCHING_UP] = {503, "this node is still catching up; retry later"},
-    [ERR_ISOLATED] = {503,
-                      "this node cannot reach enough replicas to serve any "
-                      "partition; start the other nodes or check the network"},
+    [ERR_ISOLATED] =
+        {503, "this node cannot reach enough replicas to serve any partition; "
+              "check that the other nodes and etcd are running and reachable"},
     [ERR_STOPPING] = {503, "this node is stopping; use another node"},
 
     [ERR_BAD_SECRET] = {403, "missing or wrong secret; send Authorization: "
@@ -9149,13 +9149,15 @@ static unsigned node_find_missing_replica(void) {
     return NO_SLOT;
 }
 
-/* Return true if, in every partition, at least half of the replicas are
- * unreachable. */
+/* Return true if too few replicas are reachable in every partition. A majority
+ * is normally enough, because it can evict the others. Without etcd, it
+ * cannot. */
 static bool node_is_isolated(void) {
     for (unsigned i = 0; i < node->partition_count; i++) {
         const struct replica_set *set = node->partitions[i].replicas;
+        unsigned needed = node->etcd.is_down ? set->count : set->count / 2u + 1;
 
-        if (2 * replica_set_reachable_count(set) > set->count)
+        if (replica_set_reachable_count(set) >= needed)
             return false;
     }
     return true;

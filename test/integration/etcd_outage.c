@@ -84,6 +84,7 @@ static void test_node_failure_blocks_requests_until_etcd_returns(void **state) {
     node_kill(NODE3);
     server_wait_response(nodes[NODE2], "/sample/1", 503, "", TIMEOUT_MS);
     check_deletes_get_503(NODE2);
+    server_wait_response(nodes[NODE2], "/_ready", 503, "etcd", TIMEOUT_MS);
 
     print_step("node3 restarts while etcd is down");
     node_start(NODE3);
