@@ -8961,12 +8961,12 @@ static void render_discovery_plain(struct buf *out) {
     }
 }
 
-static void render_gauge(struct buf *out, const char *name, unsigned value,
+static void render_gauge(struct buf *out, const char *name, uint64_t value,
                          const char *help) {
     buf_printf(out,
                "# HELP estoraje_%s %s\n"
                "# TYPE estoraje_%s gauge\n"
-               "estoraje_%s %u\n",
+               "estoraje_%s %" PRIu64 "\n",
                name, help, name, name, value);
 }
 
@@ -8989,6 +8989,10 @@ static void render_metrics(struct buf *out) {
         if (reachable < partition->replicas->count || is_inactive)
             unavailable++;
     }
+    render_gauge(out, "keys", node->peers[node->my_slot].report.keys,
+                 "Number of keys stored on this node.");
+    render_gauge(out, "bytes", node->peers[node->my_slot].report.bytes,
+                 "Total size of the live records on this node.");
     render_gauge(out, "unreachable_nodes", unreachable,
                  "Number of members that this node cannot reach.");
     render_gauge(out, "under_replicated_partitions", under_replicated,

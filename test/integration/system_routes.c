@@ -124,6 +124,8 @@ static void test_metrics_use_the_prometheus_format(void **state) {
 
     (void)state;
     check(response_matches_header(&c, type), "got:\n%s", c.headers);
+    check_body_contains(&c, "#TYPEestoraje_keysgauge");
+    check_body_contains(&c, "#TYPEestoraje_bytesgauge");
     client_free(&c);
 
     run_command(&result, "command -v promtool");
