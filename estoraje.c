@@ -3788,8 +3788,6 @@ static struct view *view_parse(struct slice text) {
  *                 includes this node and says where etcd runs.
  */
 
-#define ETCD_DIRECTORY_FORMAT "etcd-%" PRIu64 /* Ends with the generation. */
-
 /* Read a small file into a buffer, which stays empty if that is impossible. */
 static void file_read(const char *name, struct buf *text) {
     int fd = open(name, O_RDONLY | O_CLOEXEC);
@@ -3850,32 +3848,20 @@ static struct view *view_read_file(const char *name) {
     return view;
 }
 
-/* Create the empty data directory of our etcd member in a generation. Return
- * false if the disk has no space for the directory. */
-static bool etcd_create_directory(uint64_t generation) {
-    char name[32];
-
-    snprintf(name, sizeof name, ETCD_DIRECTORY_FORMAT, generation);
-    return mkdir(name, 0700) == 0 || !is_out_of_space(errno);
-}
+/* This is defined in "etcd". */
+static bool etcd_create_directory(void);
 
 /* Save the view that we have just adopted. `old` may be NULL. */
 static void view_save(const struct view *old) {
-    const struct view *view = node->view;
     bool is_new_generation =
         node->sidecar.awaits_space ||
-        (old != NULL && old->generation != view->generation);
+        (old != NULL && old->generation != node->view->generation);
 
-    /* Rule E4. We create the directory before we save the view. A directory
-     * that is missing after a restart must therefore have been lost. We create
-     * it only for the seal or the view after it. Any later, we might be a
-     * restored backup that has forgotten its votes. If the disk is full, we
-     * save nothing until sidecar_step() tries again. */
-    bool is_generation_fresh = view->number <= view->generation + 1;
-    node->sidecar.awaits_space = false;
-    if (is_new_generation && is_generation_fresh &&
-        own_directory_entry()->runs_etcd)
-        node->sidecar.awaits_space = !etcd_create_directory(view->generation);
+    /* Rule E4: the directory must exist before a saved view names its
+     * generation. If the disk is full, we save nothing until sidecar_step()
+     * calls us again. */
+    if (is_new_generation)
+        node->sidecar.awaits_space = !etcd_create_directory();
     if (node->sidecar.awaits_space)
         return;
 
@@ -6168,8 +6154,8 @@ static void plan_replica_set(struct partition *partition,
 
 /* ---- Planning the members. */
 
-/* This is defined in "etcd sidecar". */
-static unsigned sidecar_choose_port(void);
+/* This is defined in "etcd". */
+static void plan_own_entry(struct view *next, unsigned slot);
 
 /* Plan the first view of a new cluster, in which we have slot 0 and hold every
  * partition. */
@@ -6215,25 +6201,6 @@ static bool member_can_be_replaced(unsigned slot) {
         "restore its directory, or, if that is lost for good, remove the node "
         "with DELETE /_nodes/delete/NAME?force");
     return false;
-}
-
-/* Put this process and its addresses into a slot. The members of a generation
- * of etcd cannot move, so if we run etcd and our host has changed, we begin a
- * new generation. */
-static void plan_own_entry(struct view *next, unsigned slot) {
-    const struct member previous = next->members[slot];
-    struct member *entry = &next->members[slot];
-
-    *entry = node->self;
-    entry->status = previous.status;
-    entry->runs_etcd = previous.runs_etcd;
-    if (entry->runs_etcd && strcmp(entry->host, previous.host) == 0) {
-        entry->etcd_port = previous.etcd_port;
-        return;
-    }
-    entry->etcd_port = sidecar_choose_port();
-    if (entry->runs_etcd)
-        next->generation = next->number;
 }
 
 /* Add this process to the view. If our previous incarnation is a member, we
@@ -6806,8 +6773,8 @@ static void etcd_finish_call(struct etcd *etcd) {
 
 /* ---- Responses. */
 
-/* Return why we cannot use the view that etcd holds, or NULL if we can. `view`
- * is NULL if etcd holds nothing or something else. */
+/* Rule E5. Return why we cannot use the view that etcd holds, or NULL if we
+ * can. `view` is NULL if etcd holds nothing or something else. */
 static const char *etcd_check_view(struct etcd *etcd, const struct view *view) {
     struct view *ours = node->view;
 
@@ -6925,8 +6892,8 @@ static void etcd_start_call(struct etcd *etcd, enum etcd_call call,
  * plain read, this transaction fails if etcd would reject a write. */
 #define ETCD_POLL ETCD_IF_EQUAL ETCD_THEN_PUT ETCD_AND_GET
 
-/* Try to store planner.proposal, on condition that the key holds the text
- * `expected`. An empty text means that the key must be absent. */
+/* Rule E1. Try to store planner.proposal, on condition that the key holds the
+ * text `expected`. An empty text means that the key must be absent. */
 static void etcd_swap(struct etcd *etcd, struct etcd_server *server,
                       struct slice expected) {
     struct buf text = {0}, body = {0};
@@ -6959,6 +6926,7 @@ static void etcd_swap(struct etcd *etcd, struct etcd_server *server,
  */
 
 #define ETCD_FIRST_PORT 2379
+
 /* We ask for a new generation after three starts. If the sidecar fails in that
  * generation too, we allow six starts, which take 15 seconds. */
 #define SIDECAR_START_LIMIT  3
@@ -7038,7 +7006,7 @@ static void sidecar_prepare(struct sidecar *sidecar) {
     /* Earlier versions of this program had no generations. */
     rename("etcd", sidecar->directory);
     if (is_founding)
-        etcd_create_directory(0);
+        mkdir(sidecar->directory, 0700);
 }
 
 /* Start sidecar_script, and pass it the words that describe our etcd member. */
@@ -7158,124 +7126,155 @@ static unsigned sidecar_choose_port(void) {
 
 /* ---------------------------------------------------------------------- etcd
  *
- * When nodes come and go, etcd has to move with them. Changing etcd's own
- * membership is delicate, and it is impossible once a majority is lost. But our
- * etcd holds just one small value, and every node has a copy of that value. So
- * we never reconfigure etcd. We stop it for good, and start a new one from the
- * copy. This one operation covers growing, shrinking, replacing a machine,
- * changing an address and recovering from a disaster. It is the "stop sign" of
- * Lamport, Malkhi and Zhou ("Reconfiguring a State Machine", 2010).
+ * A few of the nodes run etcd, and we call them the etcd members. When nodes
+ * come and go, etcd has to move to other nodes. The usual way is to add and
+ * remove etcd members one at a time. That takes several steps, any of which can
+ * fail, and it is impossible once a majority of etcd is lost.
  *
- * Each of these etcd clusters is called a generation, and its members never
- * change. To end a generation, a node stores a view in it that names the
- * members of the next one. We call that view a seal, because nothing is ever
- * stored after it. The next generation takes the seal's view number as its own
- * number.
+ * Our etcd holds just one small value, the view, and every node has a copy of
+ * it. So we never reconfigure etcd. We stop it for good, and start a new etcd
+ * from the copy. This one operation covers growing, shrinking, replacing a
+ * machine, changing an address and recovering from a disaster. Lamport, Malkhi
+ * and Zhou call it a stop sign ("Reconfiguring a State Machine", 2010).
  *
- * A node proposes a seal when different nodes should run etcd, or when its own
- * sidecar keeps failing (plan_seal()). An etcd member that rejoins from a new
- * host proposes one too (plan_own_entry()).
+ * Each of these etcd clusters is a generation, and its members never change.
+ * The last view that a generation stores is its seal, which names the members
+ * of the next generation. A generation is numbered after the seal that created
+ * it, so view 21 creates generation 21.
  *
- * Generation 0 is the only one whose members are given on the command line. It
- * is either an external etcd, which is never sealed, or the etcd in which the
- * founders create the cluster. The founders seal theirs within seconds.
+ * THE PATH OF ONE MOVE
  *
- * EXAMPLE: ONE NODE GROWS TO THREE
+ *   1. A node notices that other nodes should run etcd, or that its own sidecar
+ *      keeps failing (etcd_needs_replacement()).
+ *   2. The node stores a seal in the old etcd, with an ordinary swap
+ *      (plan_seal()).
+ *   3. The seal spreads from node to node, like any other view. Each new etcd
+ *      member creates an empty directory for etcd (etcd_create_directory()).
+ *   4. Every node kills its old sidecar, if it has one, and the new etcd
+ *      members start new sidecars (etcd_follow_view()).
+ *   5. The new etcd members store a copy of the seal in the new etcd
+ *      (etcd_propose()). From then on, the view changes as usual.
  *
- *   View   Stored in       etcd members   What happens
- *   ----   -------------   ------------   -------------------------------------
- *     20   generation 7    A              B and C have joined the cluster.
- *     21   generation 7    A, B, C        This is the seal. A kills its
- *                                         sidecar, and all three start new
- *                                         ones.
- *     22   generation 21   A, B, C        All three try to store a copy of the
- *                                         seal in the new etcd. One succeeds.
- *     23   generation 21   A, B, C        Views change as usual again.
+ * A move takes about a second. No node can be evicted during that time, but
+ * requests are served throughout.
  *
- * It takes about a second to get from view 21 to view 22. No node can be
- * evicted during that time, but requests are served throughout.
+ * Generation 0 is special, because no seal created it. It is either an external
+ * etcd, which is never sealed, or the etcd that -initialCluster describes. The
+ * founders create the first view in that etcd, and seal it a second later.
  *
  * RULES
  *
- *   E1. A swap compares the whole text of the view. etcd's own revision numbers
- *       would not do, because they start again in each generation.
- *   E2. A seal is never overwritten: no swap has a seal as its expected value.
- *   E3. The first view in a new generation is a copy of the previous
- *       generation's seal, with the number incremented. A member stores that
- *       view only if the key is absent. It writes through its own sidecar,
- *       because another member may already run a later etcd that is still
- *       empty.
- *   E4. A member creates its etcd directory only when it adopts the seal or the
- *       view after it; see view_save(). If the directory is missing later, the
- *       member stays out and asks for another generation, because an etcd that
- *       forgets its votes is unsafe.
- *   E5. A node restarts from the view that it has saved. If etcd holds an older
- *       view, or none, the node treats etcd as down.
- *   E6. A cluster is created only if nothing suggests that it exists already;
- *       see node_may_bootstrap().
+ *   E1. A swap compares the whole text of the view. We cannot use etcd's
+ *       revision numbers, because they start again in each generation.
+ *   E2. No node tries to replace a seal. The generation that holds the seal
+ *       therefore never changes again.
+ *   E3. The first view in a new generation is a copy of the seal, with the next
+ *       view number. It is stored only if the new etcd is still empty.
+ *   E4. A node takes part in a generation with only one etcd directory. If that
+ *       directory is lost, the node does not create another one, because Raft
+ *       is unsafe if a member forgets its votes. The node proposes a new
+ *       generation instead.
+ *   E5. A node never goes back to an older view, not even after a restart. If
+ *       etcd holds an older view or no view, the node treats etcd as down.
+ *   E6. The first view is created only if nothing suggests that the cluster
+ *       already exists.
+ *
+ * EXAMPLE: ONE NODE GROWS TO THREE
+ *
+ * A has founded a cluster and runs generation 7 alone. B and C join.
+ *
+ *   View   Stored in       etcd members   What happens
+ *   ----   -------------   ------------   -------------------------------------
+ *     20   generation 7    A              B and C are now in the view.
+ *     21   generation 7    A, B, C        This is the seal. A kills its
+ *                                         sidecar, and all three nodes start
+ *                                         sidecars for generation 21.
+ *     22   generation 21   A, B, C        All three nodes try to store a copy
+ *                                         of the seal. One of them succeeds.
+ *     23   generation 21   A, B, C        The view changes as usual again.
+ *
+ * EXAMPLE: A NODE CRASHES DURING THE MOVE
+ *
+ * Suppose that A crashes just after it has stored view 21. Nobody has to finish
+ * its work or undo it, because the seal says all that remains to be done.
+ *
+ *   - If B or C has already received the seal, they start generation 21 without
+ *     A. Two of three members are a majority, so they can store view 22.
+ *   - Otherwise, the only copy of the seal is on A's disk. When A restarts, it
+ *     finds the seal in its saved view or in generation 7, and the move
+ *     continues with step 3.
  *
  * WHY EACH VIEW HAS ONE SUCCESSOR
  *
- *   1. Generations have separate directories and cluster tokens, so members of
- *      different generations never form a majority together. No member forgets
- *      its state (E4), so each generation is a linearizable register.
- *   2. A generation begins with the view that follows the previous seal (E3).
- *      Each swap increments the number, until the generation holds a seal of
- *      its own (E2). So no view is ever held by two generations.
- *   3. Suppose that view V is not a seal. A swap against V can succeed only in
- *      the generation that holds V (E1), and only once. A swap that reaches the
- *      wrong generation simply fails.
+ * The proofs in "Replication" assume that the views form a single sequence. A
+ * single etcd guarantees that. We show that a series of generations does too.
+ *
+ *   1. Each generation has its own directories and its own cluster token, so
+ *      sidecars of different generations never form a majority together. No
+ *      sidecar forgets its votes (E4). Each generation is therefore a correct
+ *      etcd cluster, in which at most one swap against a given view succeeds.
+ *   2. A generation begins with the view after the previous seal (E3) and ends
+ *      with its own seal (E2). Each swap in between increments the view number.
+ *      So every view is stored in exactly one generation.
+ *   3. Suppose that view V is not a seal. A swap against V succeeds only in the
+ *      generation that holds V (E1), and only once. So V has one successor.
  *   4. Suppose that V is a seal. Several nodes may try to store its successor,
- *      but they all derive the same text from V (E3).
+ *      but they all store a copy of V (E3). So V has one successor too.
  *
  * WHAT IS DELIBERATELY NOT HANDLED
  *
- *   - If a majority of the new members cannot run etcd, for example because of
- *     a firewall, the view is frozen until that is fixed.
- *   - If a majority of etcd is lost, nobody can store a seal. An operator can
- *     make one node adopt a seal without etcd; see etcd_force_restart(). That
- *     overrides the argument above, so it is safe only if every node that is
- *     still running can reach that node.
- *   - We cannot tell that an etcd directory was restored from a backup, that a
- *     node was restored while its generation still holds its first view, or
- *     that a founder's disk was wiped during the seconds of generation 0. We
- *     rely on etcd itself, whose members exit if their peers remember entries
- *     that they have lost.
+ *   - If a majority of the new etcd members cannot run etcd, for example
+ *     because of a firewall, the view cannot change until an operator fixes
+ *     that.
+ *   - If a majority of etcd is lost, no node can store a seal. An operator can
+ *     then make one node adopt a seal without asking etcd; see
+ *     etcd_force_restart(). The proof does not cover that seal. It is safe only
+ *     if that node can reach all other nodes that are running.
+ *   - Rule E4 cannot catch every loss of votes. A node does not notice if its
+ *     etcd directory is replaced by an older copy, or if its whole data
+ *     directory is wiped or restored in the first moments of a generation. In
+ *     those cases we rely on etcd, which exits when the other members remember
+ *     entries that it has lost.
  */
 
-#define ETCD_MEMBERS_MIN 3 /* We want at least this many, nodes permitting. */
+#define ETCD_DIRECTORY_FORMAT "etcd-%" PRIu64 /* Ends with the generation. */
 
-/* We seal only after the cluster's membership has been stable for this long. By
- * then we know which of the new nodes are alive. */
+#define ETCD_MEMBERS_MIN 3 /* If the cluster has enough nodes. */
+
+/* We seal only if no node has joined, restarted or left for this long. By then
+ * we know which of the new nodes are alive. */
 #define SEAL_DELAY_MS (PEER_TIMEOUT_MS + HEARTBEAT_MS)
 
-/* Before we create a cluster, the nodes of an existing one get some time to
- * connect to us. If one of them does, we wait for five seconds of silence. */
+/* Before we create a cluster, the nodes of an existing cluster get some time to
+ * connect to us. If a node does connect, we wait for five seconds of
+ * silence. */
 #define BOOTSTRAP_DELAY_MS 200
 #define BOOTSTRAP_QUIET_MS 5000
 
-#define DISCOVERY_INTERVAL_MS 2000
+#define DISCOVERY_INTERVAL_MS 2000 /* Between calls to the node in -join. */
 
 /* A forced view skips at least this many numbers. */
 #define FORCE_STEP 65536
 
+/* A view's `generation` is the etcd that will store the next view. In a seal,
+ * that is the new generation, which has the seal's own number. */
 static bool view_is_seal(const struct view *view) {
     return view->number == view->generation;
 }
 
-/* Return true if etcd is not ours to replace. In generation 0, a node that is
- * not a founder cannot tell whether etcd is external, so it assumes that it
- * is. */
+/* Return true if this node must not replace etcd. That is the case for an
+ * external etcd. We also leave the founders' generation 0 to the founders,
+ * because other nodes cannot tell it from an external etcd. */
 static bool etcd_is_external(void) {
     return node->etcd.generation == 0 && node->sidecar.server == NULL;
 }
 
-/* ---- Choosing the members of etcd. */
+/* ---- Step 1: deciding which nodes should run etcd. */
 
 /* Return true if a node could be chosen to run etcd. An etcd member stays a
  * candidate while it is unreachable, so that a mere restart does not cause a
  * new generation. */
-static bool member_is_etcd_candidate(unsigned slot) {
+static bool node_is_etcd_candidate(unsigned slot) {
     const struct member *member = &node->view->members[slot];
 
     if (member->etcd_port == 0 || member_is_leaving(member))
@@ -7283,8 +7282,9 @@ static bool member_is_etcd_candidate(unsigned slot) {
     return member->runs_etcd || !peer_is_unreachable(slot);
 }
 
-/* Rate a candidate, given those that are already chosen. Lower is better, and
- * each criterion outweighs the ones after it. */
+/* Rate a candidate, given the nodes that are already chosen. A lower cost is
+ * better. Above all, we spread etcd over the zones. Next, we avoid needless
+ * moves, and last, we prefer nodes that are reachable. */
 static unsigned etcd_candidate_cost(unsigned slot,
                                     const struct replica_set *chosen) {
     enum { SAME_ZONE = 4, NEWCOMER = 2, UNREACHABLE = 1 };
@@ -7306,8 +7306,7 @@ static unsigned etcd_best_candidate(const struct replica_set *chosen) {
     unsigned best_slot = NO_SLOT, best_cost = UINT32_MAX;
 
     for (unsigned slot = 0; slot < NODES_MAX; slot++) {
-        if (!member_is_etcd_candidate(slot) ||
-            replica_set_contains(chosen, slot))
+        if (!node_is_etcd_candidate(slot) || replica_set_contains(chosen, slot))
             continue;
         unsigned cost = etcd_candidate_cost(slot, chosen);
         if (cost < best_cost) {
@@ -7339,20 +7338,22 @@ static struct replica_set etcd_choose_members(void) {
     return chosen;
 }
 
-/* ---- Sealing a generation and starting the next one. */
-
-/* Return true if etcd should be replaced, and if a majority of its new members
- * is reachable, so that they can start it. */
+/* Return true if etcd should move, and the move can succeed. */
 static bool etcd_needs_replacement(void) {
     struct replica_set chosen = etcd_choose_members();
 
-    if (etcd_is_external() ||
-        2 * replica_set_reachable_count(&chosen) <= chosen.count)
+    if (etcd_is_external())
+        return false;
+
+    /* A new generation cannot start without a majority of its members. */
+    if (2 * replica_set_reachable_count(&chosen) <= chosen.count)
         return false;
     for (unsigned slot = 0; slot < NODES_MAX; slot++)
         if (node->view->members[slot].runs_etcd !=
             replica_set_contains(&chosen, slot))
             return true;
+
+    /* The right nodes run etcd, but our sidecar may need a fresh start. */
     return sidecar_has_failed(&node->sidecar);
 }
 
@@ -7361,8 +7362,10 @@ static bool etcd_is_moving(void) {
     return view_is_seal(node->view) || etcd_needs_replacement();
 }
 
-/* If etcd should be replaced now, turn `next` into a seal and return true.
- * `next` must not contain any other change. */
+/* ---- Step 2: sealing a generation. */
+
+/* If etcd should move now, turn `next` into a seal and return true. `next` must
+ * not contain any other change. */
 static bool plan_seal(struct view *next) {
     bool is_stable =
         node->now >= node->planner.members_changed_at + SEAL_DELAY_MS;
@@ -7374,11 +7377,55 @@ static bool plan_seal(struct view *next) {
     for (unsigned slot = 0; slot < NODES_MAX; slot++)
         next->members[slot].runs_etcd = replica_set_contains(&chosen, slot);
     next->generation = next->number;
+
+    /* If our sidecar has been failing, another program may have its port. */
     next->members[node->my_slot].etcd_port = sidecar_choose_port();
     return true;
 }
 
-/* Stop taking part in the generation that has been sealed. */
+/* Fill in our entry in the view that we propose when we join or restart. The
+ * address of an etcd member is fixed for the whole generation. So if we are an
+ * etcd member and our host has changed, we turn that view into a seal. */
+static void plan_own_entry(struct view *next, unsigned slot) {
+    const struct member previous = next->members[slot];
+    struct member *entry = &next->members[slot];
+
+    *entry = node->self;
+    entry->status = previous.status;
+    entry->runs_etcd = previous.runs_etcd;
+    if (entry->runs_etcd && strcmp(entry->host, previous.host) == 0) {
+        entry->etcd_port = previous.etcd_port;
+        return;
+    }
+    entry->etcd_port = sidecar_choose_port();
+    if (entry->runs_etcd)
+        next->generation = next->number;
+}
+
+/* ---- Steps 3 and 4: switching to a new generation. */
+
+/* Rule E4. Create our directory for the generation that the current view has
+ * just introduced, if we are one of its members. Return false if the disk has
+ * no space for the directory.
+ *
+ * view_save() calls this before it saves the view. If a node restarts with that
+ * view and finds no directory, the directory must therefore have been lost. */
+static bool etcd_create_directory(void) {
+    const struct view *view = node->view;
+    char name[32];
+
+    if (!own_directory_entry()->runs_etcd)
+        return true;
+
+    /* If the generation is already in use, we may have voted in it, and then
+     * have been restored from a backup that predates it. */
+    if (view->number > view->generation + 1)
+        return true;
+    snprintf(name, sizeof name, ETCD_DIRECTORY_FORMAT, view->generation);
+    return mkdir(name, 0700) == 0 || !is_out_of_space(errno);
+}
+
+/* Kill the sidecar of the sealed generation, and delete its directory. */
 static void sidecar_leave_generation(struct sidecar *sidecar) {
     /* If the sidecar fails in the new generation too, we will wait longer
      * before we ask for another one. */
@@ -7392,7 +7439,9 @@ static void sidecar_leave_generation(struct sidecar *sidecar) {
     shell_start(cleanup_script, sidecar->directory, STDIN_FILENO);
 }
 
-/* Switch to the generation that the current view names, if it is a new one. */
+/* If the current view names a new generation, point our etcd client at that
+ * generation's members. If we are one of them, sidecar_step() then starts our
+ * new sidecar. */
 static void etcd_follow_view(struct etcd *etcd) {
     const struct view *view = node->view;
     struct sidecar *sidecar = &node->sidecar;
@@ -7419,8 +7468,10 @@ static void etcd_follow_view(struct etcd *etcd) {
     server_log("info", "using etcd generation %" PRIu64 ": members=%u",
                etcd->generation, etcd->server_count);
 
-    /* If our host has changed, the other etcd members would dial the old one,
-     * so we run no sidecar. A sole member simply uses the new host. */
+    /* We may have restarted on a new host that the view does not know yet. If
+     * we are the only etcd member, our sidecar can simply use the new host.
+     * Otherwise the other members could not reach our sidecar, so we run none
+     * until plan_own_entry() has begun another generation. */
     if (sidecar->server != NULL && etcd->server_count == 1)
         strcpy(sidecar->server->endpoint.host, node->self.host);
     else if (strcmp(own_directory_entry()->host, node->self.host) != 0)
@@ -7431,8 +7482,8 @@ static void etcd_follow_view(struct etcd *etcd) {
 
 /* Plan a forced view, which bypasses the usual compare-and-swap. A node that is
  * down may have seen later views than ours, so we skip far ahead of their
- * numbers and end every epoch. The step is random, in case an operator does
- * this on two nodes. */
+ * numbers and end every epoch. The step is random, so that two nodes do not
+ * force different views with the same number. */
 static void plan_forced_view(struct view *next) {
     plan_begin(next);
     next->number += FORCE_STEP + random_id() % FORCE_STEP;
@@ -7444,8 +7495,9 @@ static void plan_forced_view(struct view *next) {
 }
 
 /* Start etcd afresh from our view, on an operator's request. We adopt a seal
- * that makes us the only member, and the other nodes get it from us. An
- * external etcd is not ours to replace, so we overwrite its view instead. */
+ * that makes us the only etcd member, and the other nodes get the seal from us.
+ * Once that etcd is running, an ordinary move spreads it over more nodes. We
+ * cannot replace an external etcd, so we overwrite the view in it instead. */
 static enum error etcd_force_restart(struct etcd *etcd) {
     struct view *next = &node->planner.proposal;
     unsigned slot = view_find_directory(node->self.directory_id);
@@ -7468,13 +7520,23 @@ static enum error etcd_force_restart(struct etcd *etcd) {
     return ERR_NONE;
 }
 
-/* ---- Deciding what to send to etcd. */
+/* ---- Deciding what to send to etcd.
+ *
+ * Every write to etcd is a swap. There are four occasions for one:
+ *
+ *   Occasion                     etcd must hold    We store
+ *   --------------------------   ---------------   --------------------------
+ *   The cluster is new.          nothing           the first view (E6)
+ *   An external etcd is forced.  what it returned  a forced view
+ *   Our view is a seal.          nothing           a copy of the seal (E3)
+ *   The view should change.      our view          the next view, or a seal
+ */
 
 /* Rule E6. Return true if this node may create the cluster's first view.
  *
- * An empty directory does not prove that the cluster is new, since the real
- * disk may not be mounted. So every founder's etcd must have told us that it
- * is empty, and no other node may have tried to connect to us recently. */
+ * An empty data directory does not prove that the cluster is new, since the
+ * real disk may not be mounted. So every founder's etcd must have told us that
+ * it is empty, and no other node may have tried to connect to us recently. */
 static bool node_may_bootstrap(const struct etcd *etcd) {
     bool is_founder = node->sidecar.server != NULL;
     bool is_quiet = node->now >= node->planner.bootstrap_after;
@@ -7492,7 +7554,7 @@ static bool node_may_bootstrap(const struct etcd *etcd) {
            etcd->empty_count >= (is_founder ? etcd->server_count : 1);
 }
 
-/* Start a swap if the view should change. Return true if we did. */
+/* Start a swap if there is an occasion for one. Return true if we did. */
 static bool etcd_propose(struct etcd *etcd, struct view *next) {
     const struct view *view = node->view;
     struct etcd_server *own_server = node->sidecar.server;
@@ -7507,13 +7569,16 @@ static bool etcd_propose(struct etcd *etcd, struct view *next) {
         plan_forced_view(next);
         etcd_swap(etcd, etcd_next_server(etcd), buf_slice(&etcd->stored_text));
     } else if (view_is_seal(view)) {
-        /* Rules E2 and E3. */
+        /* Step 5, and rules E2 and E3. We write only through our own sidecar,
+         * because we know which generation it belongs to. Another node's port
+         * may already lead to a later generation that is also still empty. */
         if (!sidecar_is_running(&node->sidecar))
             return false;
         assert(etcd->generation == view->generation);
         plan_begin(next);
         etcd_swap(etcd, own_server, empty_slice);
     } else {
+        /* Evictions and promotions take precedence over a move. */
         if (!plan_next_view(next) && !plan_seal(next))
             return false;
         etcd_swap(etcd, etcd_best_server(etcd), buf_slice(&view->text));
@@ -7521,8 +7586,9 @@ static bool etcd_propose(struct etcd *etcd, struct view *next) {
     return true;
 }
 
-/* Return true if we should ask the node in -join where etcd is. We do that at
- * first, and again if the servers that we know fail before we have joined. */
+/* Return true if we should ask the node in -join where etcd is. We ask when we
+ * know no etcd server. Until we have joined, we also ask again if the servers
+ * stop responding, because etcd may have moved in the meantime. */
 static bool etcd_needs_discovery(const struct etcd *etcd) {
     if (node->flags.join == NULL || node->sidecar.server != NULL)
         return false;
@@ -7541,8 +7607,8 @@ static void etcd_step(struct etcd *etcd) {
     if (etcd->call != CALL_NONE && has_expired)
         etcd_fail_call(etcd, etcd_unreachable);
 
-    /* A poll may be stuck at a paused server, so a swap does not wait for
-     * it. */
+    /* We make one call at a time. Only a poll can be abandoned for a swap,
+     * because an eviction must not wait for a poll of a paused server. */
     if (etcd->call == CALL_SWAP || etcd->call == CALL_DISCOVER ||
         node->now < etcd->retry_at)
         return;
