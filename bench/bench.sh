@@ -36,8 +36,8 @@
 #   large        CPU time per request for 16 MB values, transferred one at a
 #                time, and the throughput of that one client.
 #   compact      p99 GET latency during compaction, relative to normal.
-#   catchup      p99 GET latency on two nodes while the third catches up from an
-#                empty directory, relative to normal.
+#   catchup      p99 GET latency on two nodes while the third catches up from
+#                empty logs, relative to normal.
 #   idle         GET throughput with many idle connections, relative to normal.
 #   start        Memory per key, and the time a node takes to become ready when
 #                its logs are in the page cache.
@@ -148,7 +148,12 @@ sorted() {
 
 # median SERIES.QUANTITY
 median() {
-    sorted "$1" | awk '{ line[NR] = $0 } END { print line[int((NR + 1) / 2)] }'
+    sorted "$1" | awk 'NF { value[++count] = $1 }
+        END {
+            low = int((count + 1) / 2)
+            if (count > 0)
+                print (value[low] + value[count + 1 - low]) / 2
+        }'
 }
 
 # round
@@ -569,6 +574,10 @@ row_compact() {
     report p99 "GET p99 during compaction (x normal)" '<=' 2
 }
 
+has_evicted_a_node() {
+    "${CURL[@]}" "$(url 1)/_cluster_status" | grep -q '"partitions":0,'
+}
+
 row_catchup() {
     local run normal_p99_us
     start_cluster "$keys" "$size"
@@ -577,9 +586,11 @@ row_catchup() {
         run_load get 1 2
         normal_p99_us=$p99_us
 
-        # Delete the node's data, but keep that of its etcd sidecar.
+        # Empty the logs but keep the node's identity. Otherwise it would join as
+        # a new node, and the measurement would include moving etcd.
         stop_process 3
-        rm "$dir/n3/"*.log "$dir/n3/node" "$dir/n3/view"*
+        wait_for has_evicted_a_node
+        truncate --size 0 "$dir/n3/"[0-9]*.log
         start_cluster_node 3
         measure_gets_until "has_caught_up 3" 1 2
         record p99 "$p99_us / $normal_p99_us"
