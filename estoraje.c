@@ -3508,12 +3508,6 @@ static bool member_is_leaving(const struct member *member) {
     return member->status == MEMBER_LEAVING || member->status == MEMBER_FORCED;
 }
 
-/* Return true if a member used the address at which we are listening now. */
-static bool member_has_our_address(const struct member *member) {
-    return strcmp(member->host, node->self.host) == 0 &&
-           member->peer_port == node->self.peer_port;
-}
-
 static const char *member_name(unsigned slot) {
     return node->view->members[slot].name;
 }
@@ -5590,10 +5584,9 @@ static bool partition_can_compact(const struct partition *partition) {
  * means as much garbage as live data. On a nearly full disk, an eighth as much
  * will do. */
 static bool partition_needs_compaction(const struct partition *partition) {
-    const struct log *log = &partition->log;
-    uint64_t live_bytes = log->index.live_bytes;
-    uint64_t garbage_bytes = log->size - live_bytes;
-    bool is_idle = node->now > log->last_append_at + COMPACT_IDLE_MS;
+    uint64_t live_bytes = partition->log.index.live_bytes;
+    uint64_t garbage_bytes = partition->log.size - live_bytes;
+    bool is_idle = node->now > partition->log.last_append_at + COMPACT_IDLE_MS;
 
     if (disk_is_nearly_full())
         return garbage_bytes >= live_bytes / 8 + COMPACT_EAGER_MIN_BYTES;
@@ -6189,8 +6182,13 @@ static void plan_note_obstacle(const char *obstacle) {
 /* Return true if we may take over the name of an unreachable member that has
  * another data directory. */
 static bool member_can_be_replaced(unsigned slot) {
+    const struct member *member = &node->view->members[slot];
+    bool has_our_address = strcmp(member->host, node->self.host) == 0 &&
+                           member->peer_port == node->self.peer_port;
+
+    /* If we are listening at its address, it cannot be about to return. */
     bool may_be_restarting =
-        !member_has_our_address(&node->view->members[slot]) &&
+        !has_our_address &&
         node->runtime <= node->peers[slot].last_heard_runtime + NAME_HOLD_MS;
 
     if (!may_be_restarting && !view_has_replicas_on(node->view, slot))
@@ -11126,10 +11124,9 @@ static void loop_serve(struct loop *loop) {
 
 /* Disconnect a client that is idle, or too slow at sending its headers. */
 static void client_check_timeouts(struct conn *conn) {
-    const struct client *client = &conn->client;
     bool was_flushed = conn_unsent_bytes(conn) == 0;
 
-    if (client->has_pending_request)
+    if (conn->client.has_pending_request)
         return;
 
     /* poll() reports a socket as writable only when it has plenty of space. A
@@ -11137,12 +11134,12 @@ static void client_check_timeouts(struct conn *conn) {
     if (!was_flushed)
         conn_flush(conn);
 
-    bool is_lingering = client->is_closing && was_flushed;
+    bool is_lingering = conn->client.is_closing && was_flushed;
     if (node->now >
         conn->last_io_at + (is_lingering ? LINGER_MS : CLIENT_TIMEOUT_MS))
         conn_close(conn);
 
-    bool awaits_headers = client->state == CLIENT_HEADERS &&
+    bool awaits_headers = conn->client.state == CLIENT_HEADERS &&
                           buf_pending(&conn->in) > 0 && was_flushed &&
                           !conn->is_scheduled;
     if (awaits_headers &&
