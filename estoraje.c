@@ -27,8 +27,8 @@
  * THE CHAPTERS
  *
  * The file is ordered bottom-up, apart from a few forward declarations. Each
- * chapter opens with an explanation, and those marked * are the core. Start
- * with "Replication".
+ * chapter opens with an explanation, and those marked * are the core. Read the
+ * terms at the top of "Data structures", and then start with "Replication".
  *
  *     Data structures               all the state of a node
  *     Utilities                     time, logging, buffers and errors
@@ -66,7 +66,7 @@
  *   A node is removed         admin_decommission(), plan_members()
  *   etcd moves or is lost     plan_seal(), etcd_force_restart()
  *   A node stops              shutdown_step(), replica_sort_key()
- *   A record is corrupt       log_mark_corrupt(), local_log_has_failed()
+ *   A record is corrupt       log_mark_corrupt(), local_log_is_unfit()
  *   A disk is full            disk_check_space(), partition_find_full_disk()
  */
 #include <assert.h>
@@ -821,8 +821,8 @@ struct sidecar {
     struct etcd_server *server; /* NULL unless we are an etcd member. */
     pid_t pid;                  /* 0 unless the process is running. */
     int lifeline_fd;            /* Closing this pipe kills the process. */
-    uint64_t down_since;
-    unsigned start_count; /* Attempts to start it in this generation. */
+    uint64_t last_active_at;    /* When it last ran or failed to start. */
+    unsigned start_count;       /* Attempts to start it in this generation. */
     unsigned start_limit; /* After this many, we ask for a new generation. */
 };
 
@@ -3774,15 +3774,31 @@ static struct view *view_parse(struct slice text) {
  *   node          Our identity: the cluster that the directory belongs to, and
  *                 its directory id. The logs are useless without this file.
  *
- *   view          Our latest view, from which we start after a restart. Syncing
- *                 every view would stall the event loop, so a power failure can
- *                 destroy this file.
+ *   view          Our latest view, from which we start after a restart. We
+ *                 rarely sync this file, because a sync stalls the event loop.
+ *                 A power failure can therefore destroy it.
  *
- *   view.synced   The fallback for that case. This view may be older, but it
- *                 includes this node and says where etcd runs.
+ *   view.synced   The fallback for that case. We write and sync it at startup,
+ *                 when we join, and whenever etcd moves to other nodes.
+ *
+ * It is safe to restart from an outdated view. We are a new incarnation, so no
+ * view lists us yet, and we serve no partition until etcd has accepted a view
+ * that does. The saved view only tells us where to find etcd and our peers, and
+ * lets us notice if etcd has lost its data.
+ *
+ * A node that joins a cluster writes its files in this order:
+ *
+ *   1. An empty file for every log.
+ *   2. "node", with the state "new", before it proposes a view.
+ *   3. "view" and "view.synced", once a view includes this node.
+ *   4. "node" again, with the state "joined".
+ *
+ * After a crash before step 4, the node simply joins again. From step 4 on, a
+ * missing log is an error.
  */
 
-/* Read a small file into a buffer, which stays empty if that is impossible. */
+/* Read up to VIEW_TEXT_MAX bytes of a file. On failure, the buffer stays
+ * empty. */
 static void file_read(const char *name, struct buf *text) {
     int fd = open(name, O_RDONLY | O_CLOEXEC);
 
@@ -3793,7 +3809,7 @@ static void file_read(const char *name, struct buf *text) {
     close(fd);
 }
 
-/* Replace a file with a text and its checksum. Return 0 or an errno. */
+/* Replace a file with `text` and its checksum. Return 0 or an errno. */
 static int state_file_write(const char *name, struct buf *text,
                             enum durability durability) {
     size_t len = text->len;
@@ -3805,7 +3821,8 @@ static int state_file_write(const char *name, struct buf *text,
 }
 
 /* Read a file's text into an empty buffer, without the checksum. Return false
- * if the file is missing or corrupt. */
+ * if the file is missing or corrupt, in which case the buffer keeps whatever
+ * was read. */
 static bool state_file_read(const char *name, struct buf *text) {
     file_read(name, text);
 
@@ -3819,8 +3836,8 @@ static bool state_file_read(const char *name, struct buf *text) {
     return true;
 }
 
-/* Save the current view in a file. We can do without the file for a while, but
- * exit if the disk has stopped working. */
+/* Save the current view in a file. Running out of disk space or file
+ * descriptors is only a warning. Any other error is fatal. */
 static void view_write_file(const char *name, enum durability durability) {
     int error = state_file_write(name, &node->view->text, durability);
 
@@ -3842,24 +3859,26 @@ static struct view *view_read_file(const char *name) {
     return view;
 }
 
-/* This is defined in "etcd". */
+/* This is defined in the chapter "etcd". */
 static bool etcd_create_directory(void);
 
-/* Save the view that we have just adopted. `old` may be NULL. */
+/* Save the view that we have just adopted. `old` is the previous view. It is
+ * NULL at startup, and when sidecar_step() retries after a full disk. */
 static void view_save(const struct view *old) {
     bool is_new_generation =
         node->sidecar.awaits_space ||
         (old != NULL && old->generation != node->view->generation);
 
-    /* Rule E4: the directory must exist before a saved view names its
-     * generation. If the disk is full, we save nothing until sidecar_step()
-     * calls us again. */
+    /* Rule E4 in the chapter "etcd". If the view moves etcd to this node,
+     * etcd's directory must exist before we save the view. If the disk has no
+     * space for the directory, we save nothing until the retry. */
     if (is_new_generation)
         node->sidecar.awaits_space = !etcd_create_directory();
     if (node->sidecar.awaits_space)
         return;
 
-    /* If we sync, we sync both files, so that "view" is never the older one. */
+    /* We sync only the views that a restart depends on. We then sync both
+     * files, so that "view" is never the older one. */
     bool must_sync =
         is_new_generation || old == NULL || node->identity != IDENTITY_JOINED;
     view_write_file("view", must_sync ? SYNCED : UNSYNCED);
@@ -3871,8 +3890,8 @@ static const char *const identity_words[] = {[IDENTITY_NEW] = "new",
                                              [IDENTITY_STANDALONE] = "alone",
                                              [IDENTITY_JOINED] = "joined"};
 
-/* Write the file "node", with the cluster's settings, our directory id and the
- * state. */
+/* Write the file "node", with the cluster's settings, our directory id, and
+ * whether we are new, standalone or joined. */
 static void identity_save(enum identity_state state) {
     struct buf text = {0};
 
@@ -3885,7 +3904,8 @@ static void identity_save(enum identity_state state) {
     node->identity = state;
 }
 
-/* Create the file of an empty log, unless the file exists and has contents. */
+/* Create the file of an empty log, or complete a file whose creation was
+ * interrupted. An existing log is left alone. */
 static void log_create_file(const char *name) {
     struct slice contents = empty_log_contents();
     int fd = open(name, O_WRONLY | O_CREAT | O_CLOEXEC, 0666);
@@ -4408,7 +4428,7 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *   State        What the node does              What ends the state
  *   ----------   -----------------------------   ----------------------------
  *   UNASSIGNED   Nothing.                        A view assigns the partition.
- *   WAITING      Nothing yet.                    Old leases expire (rule 4).
+ *   WAITING      Nothing yet.                    Old leases end (rule 4).
  *   RECOVERING   Replicates; requests wait.      All logs are equal (rule 1).
  *   ACTIVE       Replicates; serves requests.    The epoch ends.
  *
@@ -4442,6 +4462,12 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  * With the default factor of three, it is two. One log is more up to date than
  * another if its last version is higher.
  *
+ * A log is verified when we know that it has every committed record. There are
+ * two ways to know. Either the node has been a replica in an active epoch, or
+ * it is the leader and every replica has reported a last version that is no
+ * higher than its own. No record can be committed without that replica, so its
+ * log stays verified until the node discards it, restarts or is evicted.
+ *
  *   1. An epoch becomes active only when all of its replicas have copied the
  *      most up-to-date log among them. Any other log might lack committed
  *      records.
@@ -4454,12 +4480,11 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *      harmless: the lease has expired, or its holder has exited or knows of
  *      the new epoch. Any other holder may still be serving reads.
  *   5. A learner that has caught up may be promoted at any moment. So commits
- *      wait for it too, and the leader does not let it start its copy over.
+ *      wait for it too, and the leader does not let it discard its log.
  *   6. A replica is evicted only if a quorum of the other replicas is healthier
- *      than it is. The leader makes this decision, or the next replica if the
- *      leader is the one in trouble. A replica may also evict itself, on the
- *      same condition. A healthy replica is dropped only when the replicas that
- *      the ring assigns are in place.
+ *      than it is. A healthy replica is dropped only after its partition has
+ *      moved to other nodes. "Reconfiguration" explains which node makes these
+ *      decisions.
  *   7. Compaction removes old records, up to a version that we call its
  *      horizon. A follower whose log ends before the horizon might miss a
  *      tombstone, so it discards its log and copies all of the leader's. That
@@ -4472,12 +4497,6 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *      leader accepts learners only if its log is verified. Without these
  *      limits, new replicas could activate an epoch that none of the old
  *      replicas knows about.
- *
- * A log is verified when we know that it has every committed record. There are
- * two ways to know. Either the node has been a replica in an active epoch, or
- * it is the leader and every replica has reported a last version that is no
- * higher than its own. A log stays verified until the node discards it,
- * restarts or leaves the replica set.
  *
  * EXAMPLE: THE LEADER IS ISOLATED
  *
@@ -4500,7 +4519,8 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *   1104   :                        |---- COMMIT 7.41 ---->|  ACTIVE
  *   5050   :  its client gets 504   |                      |
  *
- * When A returns, it becomes a learner and is told to truncate 7.42.
+ * When A returns, it becomes a learner. It receives TRUNCATE 7.41, which
+ * removes 7.42 from its log.
  *
  * EXAMPLE: THE LEADER LOSES DATA
  *
@@ -4519,9 +4539,9 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  * WHY COMMITTED RECORDS SURVIVE
  *
  * Suppose that record R has been committed. A node can lose R later, in a crash
- * or by starting a full resync. We assume that in each replica set, at least
- * one node that had R keeps it. We show that every later active epoch has R, by
- * induction over the views.
+ * or by starting a full resync. We assume that in any replica set, fewer than a
+ * quorum of the nodes lose R. We show, by induction over the views, that R is
+ * in every later active epoch and in every log that is verified later.
  *
  *   1. When R was committed, every replica had it (rule 2).
  *   2. Only promotion adds a replica. The learner has copied a verified log
@@ -4532,35 +4552,41 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *   4. Before a log is verified or an epoch is activated, the leader compares
  *      all replicas' logs (rule 1). The most up-to-date log wins. It is at
  *      least as up to date as K's, so it ends at R or at a later record.
- *   5. Consider the leader that wrote the winning log's last record. If it led
- *      R's epoch, it had R. If it led a later epoch, it had R by induction.
- *      Logs are copied from the leader without gaps, so the winning log has R
- *      too. Compaction removes R only if a committed record has replaced it,
- *      and a half-finished copy of a compacted log counts as empty.
+ *   5. Consider the leader that wrote the winning log's last record. If it also
+ *      wrote R, it had R. Otherwise it led a later active epoch. That epoch had
+ *      R, either by induction, or because it came before R's commit and would
+ *      have truncated R if it had lacked it.
+ *   6. Logs are copied from the leader without gaps, so the winning log has R
+ *      too. A half-finished copy of a compacted log does have gaps, but it
+ *      counts as empty and cannot win.
+ *
+ * Compaction may remove R, but only if doing so changes the value of no key.
  *
  * WHY READS ARE NEVER STALE
  *
  * Suppose that node A serves a read in epoch E. We show that A has every write
- * that was acknowledged before the read began. Call the replicas of E "old".
+ * that was committed before the read began. Call the replicas of E "old".
  *
- *   1. A write that was committed in E or earlier is in A's log. A may not know
- *      yet that it is committed, but then the read waits for COMMIT instead of
- *      returning the older value (rule 3).
+ *   1. A write that was committed in E is in A's log (rule 2), and so is any
+ *      earlier write (by the previous proof). A may not know yet that it is
+ *      committed, but then the read waits for COMMIT instead of returning the
+ *      older value (rule 3).
  *   2. A is still in E and holds a lease from every other old replica (rule 3).
  *      So no old replica has joined a later epoch (rules 4 and 8).
- *   3. The view that ends E promotes less than a quorum (rule 9), and a replica
- *      set keeps a quorum (rule 6). So the new set contains an old replica.
- *   4. That old replica could be replaced only after another promotion, which
- *      needs a leader that accepts learners. An old replica cannot accept any,
- *      because it has not joined the epoch. A new replica cannot either,
- *      because it needs a FETCH from the old replica to verify its log.
+ *   3. The view that ends E promotes fewer learners than a quorum (rule 9), and
+ *      a replica set keeps a quorum (rule 6). So until there is another
+ *      promotion, every replica set contains an old replica.
+ *   4. Another promotion needs a leader that accepts learners, and there is
+ *      none. An old replica has not joined its epoch. A new replica cannot
+ *      verify its log, because an old replica sends FETCH only after joining.
  *   5. An epoch becomes active only when all of its replicas have joined it. So
  *      no epoch after E is active, and no write has been committed in one.
  *
  * A replica set is smaller than a quorum if the cluster has too few nodes or a
- * replication factor of one. Apart from ?force, only the leader of an active
- * epoch shrinks a set that far, and it stays in the set. That leader is an old
- * replica and has every committed record, which is all that either proof needs.
+ * replication factor of one. Unless an operator forces a removal, only the
+ * leader of an active epoch shrinks a set that far, and it stays in the set.
+ * That leader serves as K in the first proof, and as the remaining old replica
+ * in the second.
  *
  * WHAT IS DELIBERATELY NOT HANDLED
  *
@@ -4570,9 +4596,9 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *     later.
  *   - Without -sync always, a power failure on several replicas at once can
  *     lose the commits since their last sync.
- *   - Reads may be stale for up to a second if clock rates differ by more than
- *     10%, if a machine is suspended, or if a firewall rejects connections to a
- *     live node, which we then believe to have exited.
+ *   - A node may serve stale reads for up to a second if clock rates differ by
+ *     more than 10%, if a machine is suspended, or if a firewall rejects
+ *     connections to a live node, which we then believe to have exited.
  *   - A failed replica cannot be evicted while etcd is down or while less than
  *     a quorum is healthy, so its partition stays unavailable. An operator can
  *     override the quorum with ?force, at the risk of losing data.
@@ -4582,12 +4608,12 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *     "etcd" explains why that holds, and how an operator can override it.
  */
 
-#define FETCH_RETRY_MS      5   /* The delay after RETRY. */
-#define FETCH_BACKOFF_MS    200 /* The delay when our disk may be failing. */
-#define LEARNER_SYNC_MS     20
+#define FETCH_RETRY_MS      5    /* The delay after RETRY. */
+#define FETCH_BACKOFF_MS    200  /* After a failed append or a discarded log. */
+#define LEARNER_SYNC_MS     20   /* How often a learner syncs. */
 #define ACK_TIMEOUT_MS      2000 /* The longest that a follower may stall. */
 #define HANDSHAKE_BUDGET_MS 200  /* Time for handshakes in one iteration. */
-#define LINK_QUEUE_MAX      (4 * MIB) /* Bytes queued on a link at any time. */
+#define LINK_QUEUE_MAX      (4 * MIB) /* Above this, new records wait. */
 
 /* A link with this much queued counts as congested. If it has not moved any
  * data for CONGESTED_IDLE_MS, it counts as stuck instead. */
@@ -4663,7 +4689,7 @@ static struct progress *leader_find_progress(struct leader *leader,
 }
 
 /* Make a follower repeat the handshake, once next_fetch_at has come. */
-static void follower_restart(struct follower *follower) {
+static void follower_reset_handshake(struct follower *follower) {
     follower->state = FOLLOWER_IDLE;
     follower->link = NULL;
 }
@@ -4690,7 +4716,7 @@ static unsigned cluster_quorum(void) {
 }
 
 /* Return true if our own log is unfit to serve as a replica. */
-static bool local_log_has_failed(const struct log *log) {
+static bool local_log_is_unfit(const struct log *log) {
     if (log_is_broken(log))
         return true;
     return log->is_indexed && log_is_partial_copy(log);
@@ -4702,7 +4728,7 @@ static enum health replica_health(struct partition *partition, unsigned slot) {
     const struct progress *progress =
         leader_find_progress(&partition->leader, slot);
 
-    if (slot == node->my_slot && local_log_has_failed(&partition->log))
+    if (slot == node->my_slot && local_log_is_unfit(&partition->log))
         return HEALTH_FAILED;
 
     /* Only a working leader can tell that a follower is stalled. If our own log
@@ -4813,11 +4839,11 @@ static void handle_append(struct partition *partition,
     bool is_valid = record_decode(message->body, &record) &&
                     record.version > partition->log.last_version;
 
-    /* The disk's reserve is for partitions in which we are a replica. */
+    /* A learner must not use up the disk's reserve. */
     bool has_space =
         partition_is_replica(partition) || disk_has_whole_reserve();
     if (!is_valid || !has_space || log_append(&partition->log, &record) != 0) {
-        follower_restart(follower);
+        follower_reset_handshake(follower);
         follower->next_fetch_at = node->now + FETCH_BACKOFF_MS;
     }
 }
@@ -4863,8 +4889,8 @@ static void handle_ack(struct conn *link, const struct message *message) {
     progress->synced_version = message->ack.synced_version;
     partition_request_sync(partition, message->ack.sync_request_version);
 
-    /* If we promoted a dispensable learner, we would only evict it again. It
-     * keeps receiving records, but commits do not wait for it. */
+    /* A dispensable learner keeps receiving records, but we do not mark it as
+     * caught up. We would promote it only to evict it again. */
     if (progress->is_learner &&
         replica_is_dispensable(partition, partition->replicas, progress->slot))
         return;
@@ -4896,9 +4922,9 @@ static uint64_t leader_replicated_version(const struct partition *partition) {
     return version;
 }
 
-/* Return the highest committed version that would survive a power failure on
- * every replica. Only compaction needs this. We leave out a node whose sync is
- * overdue, because one stuck disk must not make the others fill up. */
+/* Return the highest committed version that is synced on every working disk.
+ * Only compaction needs this. We ignore a node whose sync is overdue, because
+ * one stuck disk must not make the others fill up. */
 static uint64_t leader_durable_version(const struct partition *partition) {
     uint64_t version = partition->log.commit_version;
 
@@ -4931,8 +4957,8 @@ static void leader_announce_commit(struct partition *partition) {
 }
 
 /* Rules 1, 2 and 5. Assert that every replica, and every learner that may be
- * promoted, has acknowledged `version`. This avoids the helpers above on
- * purpose, so that it can catch a mistake in them. */
+ * promoted, has acknowledged `version`. This repeats the test in
+ * leader_must_wait_for() on purpose, so that it can catch a mistake there. */
 static void leader_assert_replicated(const struct partition *partition,
                                      uint64_t version) {
     assert(log_ackable_version(&partition->log) >= version);
@@ -4982,7 +5008,7 @@ static void handle_commit(struct partition *partition,
     partition->durable_version = message->commit.durable_version;
     partition_request_sync(partition, message->commit.sync_request_version);
 
-    /* A learner may be far behind, and notes only what it has. */
+    /* A learner may lag, so we cap the commit version at its last record. */
     if (!partition_is_replica(partition)) {
         log->commit_version = min(message->commit.version, log->last_version);
         return;
@@ -4994,8 +5020,8 @@ static void handle_commit(struct partition *partition,
 }
 
 /* Step 5 and rule 3. Return true if this node may respond from its own log. The
- * leases must be valid at some moment after the request has arrived. So we read
- * the clock, since node->now may be from before a pause. */
+ * leases must be valid at some moment after the request has arrived. node->now
+ * may predate a pause, so we read the clock again. */
 static bool partition_can_serve(const struct partition *partition) {
     const struct log *log = &partition->log;
     uint64_t now = now_ms();
@@ -5144,9 +5170,10 @@ static bool leader_can_accept_fetch(const struct partition *partition,
     if (progress == NULL)
         return partition->leader.follower_count < FOLLOWERS_MAX;
 
-    /* Rule 5. A follower that fetches from before its last ACK is about to
-     * discard a broken log. We do not allow that once the follower has caught
-     * up, because we may already have proposed a view that promotes it. */
+    /* Rule 5. A follower that asks for records that it has already acknowledged
+     * is about to discard a broken log. We do not allow that once the follower
+     * has caught up, because we may already have proposed a view that promotes
+     * it. */
     bool has_regressed = message->fetch.last_version < progress->match_version;
     return !(progress->is_caught_up && has_regressed);
 }
@@ -5169,7 +5196,7 @@ static void handle_fetch(struct conn *link, const struct message *message) {
     if (progress == NULL)
         progress = leader_add_follower(partition, slot);
 
-    /* With a FETCH on each of two links, we cannot tell which one is newer.
+    /* If FETCH arrives on two links, we cannot tell which FETCH is newer.
      * Closing the other link makes the follower send FETCH again if needed. */
     if (progress->link != NULL && progress->link != link)
         conn_close(progress->link);
@@ -5185,9 +5212,9 @@ static void handle_fetch(struct conn *link, const struct message *message) {
     partition_schedule(partition);
 }
 
-/* Answer a FETCH with TRUNCATE. If we have the follower's last record, we name
- * that one. Otherwise we name our closest earlier record. We will then send
- * everything that comes after it. */
+/* Answer a FETCH with TRUNCATE. We name our newest record at or before the
+ * follower's last version, and will send everything that comes after that
+ * record. */
 static void leader_start_stream(struct partition *partition,
                                 struct progress *progress) {
     struct log *log = &partition->log;
@@ -5261,7 +5288,8 @@ static void follower_start_resync(struct partition *partition,
     partition->follower.next_fetch_at = node->now + FETCH_BACKOFF_MS;
 }
 
-/* Remove the records that the leader does not have. */
+/* Handle TRUNCATE in one of three ways: start streaming, shorten our log and
+ * fetch again, or begin a full resync. */
 static void handle_truncate(struct partition *partition,
                             const struct message *message) {
     struct follower *follower = &partition->follower;
@@ -5276,7 +5304,7 @@ static void handle_truncate(struct partition *partition,
      * twice and get two TRUNCATEs. Obeying the second one could remove records
      * that we have acknowledged. */
     if (follower->state != FOLLOWER_HANDSHAKE) {
-        follower_restart(follower);
+        follower_reset_handshake(follower);
         return;
     }
 
@@ -5285,7 +5313,7 @@ static void handle_truncate(struct partition *partition,
     if (logs_match)
         follower->state = FOLLOWER_STREAMING;
     else
-        follower_restart(follower);
+        follower_reset_handshake(follower);
 
     /* We cannot go back to a point before our own horizon, because compaction
      * has removed the values that were current then. */
@@ -5346,10 +5374,9 @@ static bool leader_expects_ack(const struct partition *partition,
 /* Bring the followers up to date and commit what they have.
  *
  * Replicas get our log only once we know that it is the most up to date. If it
- * is not, the next view changes the leader. Learners get the log even before
- * that, since we accepted them only after verifying it. If a replica is gone
- * for good and never sends FETCH, promoting a learner is the only way to regain
- * a quorum. */
+ * is not, the next view changes the leader. Learners need not wait, because we
+ * accept them only once our log is verified. If a replica is gone for good and
+ * never sends FETCH, promoting a learner is the only way to regain a quorum. */
 static void leader_step(struct partition *partition) {
     bool has_best_log =
         partition_is_active(partition) ||
@@ -5390,7 +5417,7 @@ static void follower_step(struct partition *partition) {
 
     if (follower->state == FOLLOWER_STREAMING &&
         learner_log_is_broken(partition))
-        follower_restart(follower);
+        follower_reset_handshake(follower);
     switch (follower->state) {
     case FOLLOWER_IDLE:
         follower_send_fetch(partition);
@@ -5483,7 +5510,7 @@ static void handle_leader_message(struct conn *link,
     partition_schedule(partition);
     switch (message->type) {
     case MESSAGE_RETRY:
-        follower_restart(&partition->follower);
+        follower_reset_handshake(&partition->follower);
         partition->follower.next_fetch_at = node->now + FETCH_RETRY_MS;
         break;
     case MESSAGE_TRUNCATE:
@@ -5505,7 +5532,7 @@ static void handle_leader_message(struct conn *link,
 static void partition_forget_link(struct partition *partition,
                                   const struct conn *link) {
     if (partition->follower.link == link)
-        follower_restart(&partition->follower);
+        follower_reset_handshake(&partition->follower);
     for (unsigned i = 0; i < partition->leader.follower_count; i++) {
         struct progress *progress = &partition->leader.followers[i];
 
@@ -6147,7 +6174,7 @@ static void plan_replica_set(struct partition *partition,
 
 /* ---- Planning the members. */
 
-/* This is defined in "etcd". */
+/* This is defined in the chapter "etcd". */
 static void plan_own_entry(struct view *next, unsigned slot);
 
 /* Plan the first view of a new cluster, in which we have slot 0 and hold every
@@ -6556,22 +6583,46 @@ static void view_adopt_proposal(const struct view *proposal) {
 
 /* ---------------------------------------------------------------- etcd client
  *
- * etcd ensures that each view has exactly one successor. Without it, two nodes
+ * etcd ensures that each view has at most one successor. Without it, two nodes
  * that cannot reach each other could evict one another and both accept writes.
  * While etcd is down, requests are served as usual, but the view cannot change.
  *
- * The view is stored under one key, and we send only one kind of request, a
- * transaction: "If the key still holds this text, store that one. In any case,
- * return what the key holds." We call this a swap. We adopt whatever view comes
- * back, whether or not it is the one that we proposed. Once a second we also
- * poll, by sending a swap whose condition cannot be true.
+ * The view is stored under one key. We make one call at a time, and there are
+ * three kinds of call:
  *
- * We use the HTTP/JSON gateway of etcd 3.4 and later, which encodes keys and
- * values in base64. The requests are HTTP/1.0, so a response simply ends when
- * the connection does.
+ *   swap       "If the key still holds this text, store that text. In any case,
+ *              return what the key holds."
+ *   poll       The same transaction, with a condition that is never true. We
+ *              poll once a second, to find out whether etcd works.
+ *   discover   A node that was started with -join asks the node at that URL
+ *              where etcd is. This is the only call that does not go to etcd.
+ *
+ * If a swap or a poll returns a newer view than ours, we adopt that view, no
+ * matter which node proposed it.
+ *
+ * We use the HTTP/JSON gateway of etcd 3.4 and later. A swap looks like this,
+ * where KEY, OLD and NEW are encoded in base64:
+ *
+ *   POST /v3/kv/txn HTTP/1.0
+ *
+ *   {"compare": [{"key": KEY, "target": "VALUE", "value": OLD}],
+ *    "success": [{"request_put": {"key": KEY, "value": NEW}},
+ *                {"request_range": {"key": KEY}}],
+ *    "failure": [{"request_range": {"key": KEY}}]}
+ *
+ * The response ends when the connection does, because we use HTTP/1.0:
+ *
+ *   {"header": {...}, "succeeded": true, "responses": [...,
+ *    {"response_range": {"kvs": [{"key": KEY, ..., "value": NEW}], ...}}]}
+ *
+ * etcd leaves out "succeeded" if the comparison failed, and "kvs" if the key is
+ * absent. We can therefore search the response instead of parsing it.
+ *
+ * The rules E1 to E6, which some comments cite, are in the chapter "etcd".
  */
 
-#define ETCD_KEY "\"key\":\"ZXN0b3JhamUvdmlldw==\"" /* It is "estoraje/view". */
+/* The key is "estoraje/view". */
+#define ETCD_KEY "\"key\":\"ZXN0b3JhamUvdmlldw==\""
 #define ETCD_GET "{\"request_range\":{" ETCD_KEY "}}"
 
 #define ETCD_TIMEOUT_MS     1000
@@ -6580,7 +6631,8 @@ static void view_adopt_proposal(const struct view *proposal) {
 #define ETCD_SLOW_RETRY_MS  100 /* While etcd is down. */
 #define ETCD_BACKOFF_MAX_MS 1000
 
-/* Failures are reported only after this long, which lets a server start up. */
+/* Failures are reported only after this long, to give a server time to
+ * start. */
 #define ETCD_GRACE_MS 2500
 
 /* etcd counts as down when no call has succeeded for this long. */
@@ -6589,6 +6641,7 @@ static void view_adopt_proposal(const struct view *proposal) {
 #define ETCD_RECOVERY_ADVICE \
     "; if this persists, see \"Recovering etcd\" in the README"
 
+/* etcd_call_failed() recognizes these two problems by their addresses. */
 static const char etcd_unreachable[] = "is unreachable or is not responding";
 static const char etcd_empty[] = "has no view yet" ETCD_RECOVERY_ADVICE;
 
@@ -6670,8 +6723,8 @@ static struct etcd_server *etcd_add_server(struct etcd *etcd) {
     return server;
 }
 
-/* Add the server at the start of `url`, which is part of a string. Return NULL
- * if the URL is malformed or the list is full. */
+/* Add the server at the start of `url`, which must point into a NUL-terminated
+ * string. Return NULL if the URL is malformed or the list is full. */
 static struct etcd_server *etcd_add_url(struct etcd *etcd, struct slice url) {
     if (etcd->server_count == NODES_MAX)
         return NULL;
@@ -6699,9 +6752,10 @@ static struct etcd_server *etcd_next_server(struct etcd *etcd) {
     return &etcd->servers[etcd->next_server++ % etcd->server_count];
 }
 
-/* Choose the server for a swap. We prefer our own sidecar, because it cannot be
- * cut off from us, and skip the servers that are known to fail. If all of them
- * fail, successive calls return each of them in turn. */
+/* Choose the server for a swap. We prefer our own sidecar, because the network
+ * cannot cut it off from us. Otherwise we take the next server that works. If
+ * none works, the cursor goes once around and one step further, so that each
+ * call tries a different server. */
 static struct etcd_server *etcd_best_server(struct etcd *etcd) {
     struct etcd_server *server = node->sidecar.server;
 
@@ -6717,7 +6771,7 @@ static struct etcd_server *etcd_best_server(struct etcd *etcd) {
 
 /* Close the current call, if there is one. If it is a swap, it may still take
  * effect, and a later call will tell us. */
-static void etcd_end_call(struct etcd *etcd) {
+static void etcd_close_call(struct etcd *etcd) {
     if (etcd->conn != NULL)
         conn_close(etcd->conn);
     etcd->conn = NULL;
@@ -6725,7 +6779,7 @@ static void etcd_end_call(struct etcd *etcd) {
 }
 
 /* End a call that has failed, and report the problem if it is new. */
-static void etcd_fail_call(struct etcd *etcd, const char *problem) {
+static void etcd_call_failed(struct etcd *etcd, const char *problem) {
     struct etcd_server *server = etcd->server;
 
     snprintf(etcd->problem, DETAIL_TEXT_MAX, "%s at %.100s:%u %s",
@@ -6749,11 +6803,11 @@ static void etcd_fail_call(struct etcd *etcd, const char *problem) {
     etcd->next_poll_at = 0;
     if (problem == etcd_unreachable)
         server->endpoint.address_len = 0; /* It may have a new address. */
-    etcd_end_call(etcd);
+    etcd_close_call(etcd);
 }
 
 /* End a call that has returned a usable view. */
-static void etcd_finish_call(struct etcd *etcd) {
+static void etcd_call_succeeded(struct etcd *etcd) {
     struct etcd_server *server = etcd->server;
 
     if (etcd->is_down || !etcd_server_works(server))
@@ -6765,8 +6819,9 @@ static void etcd_finish_call(struct etcd *etcd) {
     etcd->grace_end_runtime = node->runtime + ETCD_OUTAGE_MS;
     etcd->next_poll_at = node->now + ETCD_POLL_MS;
 
+    /* Let promotions accumulate before the next swap. */
     node->planner.promote_after = node->now + PROMOTE_BATCH_MS;
-    etcd_end_call(etcd);
+    etcd_close_call(etcd);
 }
 
 /* ---- Responses. */
@@ -6780,11 +6835,14 @@ static const char *etcd_check_view(struct etcd *etcd, const struct view *view) {
         return etcd_empty;
     if (view == NULL ||
         (ours != NULL && !cluster_equals(&view->cluster, &ours->cluster))) {
-        etcd->stored_text.len = 0; /* ?force must never overwrite it. */
+        /* Forget the text, so that a forced swap cannot replace it. */
+        etcd->stored_text.len = 0;
         return "holds the view of another cluster; check the addresses";
     }
 
-    /* A peer may have sent us a newer view while the call was under way. */
+    /* A peer may have sent us a newer view while the call was under way. In
+     * that case etcd is not at fault, and view_adopt() ignores an outdated
+     * view. */
     if (ours == NULL || ours->number > etcd->call_view_number)
         return NULL;
     if (view->number > ours->number ||
@@ -6801,7 +6859,7 @@ static void etcd_handle_result(struct etcd *etcd, const char *json) {
     struct view *view = view_parse(buf_slice(&etcd->stored_text));
     const char *problem = etcd_check_view(etcd, view);
     if (problem != NULL) {
-        etcd_fail_call(etcd, problem);
+        etcd_call_failed(etcd, problem);
         view_free(view);
         return;
     }
@@ -6815,32 +6873,35 @@ static void etcd_handle_result(struct etcd *etcd, const char *json) {
                                       ETCD_BACKOFF_MAX_MS)
                                 : 1;
     etcd->retry_at = node->now + random_id() % etcd->backoff_ms;
-    etcd_finish_call(etcd);
+    etcd_call_succeeded(etcd);
     view_adopt(view);
 }
 
-/* Take the URLs that the node in -join has returned as our servers. */
+/* Replace our servers with the URLs that a discovery call has returned. */
 static void etcd_handle_urls(struct etcd *etcd, const char *urls) {
     /* A standalone node returns an empty line. We then keep our old servers. */
     if (*urls == '\n' || !etcd_set_urls(etcd, slice_of(urls))) {
-        etcd_fail_call(etcd,
-                       "is not in a cluster; start it with -initialCluster");
+        etcd_call_failed(etcd,
+                         "is not in a cluster; start it with -initialCluster");
         return;
     }
-    etcd_end_call(etcd);
+    etcd_close_call(etcd);
 }
 
-/* Fail a call with the server's own explanation, or else with its status. */
+/* Fail a call with the message in the response's JSON, if there is one, and
+ * otherwise with the response's status line. */
 static void etcd_handle_error(struct etcd *etcd, const char *response) {
     char message[160] = "", problem[200];
 
     sscanf(response, "%159[^\r]", message);
     sscanf(text_following(response, "\"message\":\""), "%159[^\"]", message);
     snprintf(problem, sizeof problem, "returned an error: %s", message);
-    etcd_fail_call(etcd, problem);
+    etcd_call_failed(etcd, problem);
 }
 
-/* Handle everything that the server sent before the connection ended. */
+/* Handle everything that the server sent before the connection ended. A
+ * complete list of URLs ends with a newline, and a complete result with
+ * "]}". */
 static void etcd_handle_response(struct etcd *etcd, const char *response) {
     const char *body = text_following(response, "\r\n\r\n");
     bool is_ok = strncmp(text_following(response, " "), "200", 3) == 0;
@@ -6852,7 +6913,7 @@ static void etcd_handle_response(struct etcd *etcd, const char *response) {
     else if (etcd->call != CALL_DISCOVER && strstr(body, "]}") != NULL)
         etcd_handle_result(etcd, body);
     else
-        etcd_fail_call(etcd, etcd_unreachable); /* The body is incomplete. */
+        etcd_call_failed(etcd, etcd_unreachable); /* The body is incomplete. */
 }
 
 /* ---- Starting a call. */
@@ -6860,16 +6921,17 @@ static void etcd_handle_response(struct etcd *etcd, const char *response) {
 /* Send an HTTP request to a server. This abandons any earlier call. */
 static void etcd_start_call(struct etcd *etcd, enum etcd_call call,
                             struct etcd_server *server, const char *body) {
-    etcd_end_call(etcd);
+    etcd_close_call(etcd);
     etcd->call = call;
     etcd->server = server;
     etcd->call_started_runtime = node->runtime;
     etcd->call_view_number = node->view != NULL ? node->view->number : 0;
     etcd->conn = endpoint_connect(&server->endpoint, CONN_ETCD, NO_SLOT);
     if (etcd->conn == NULL) {
-        /* We fail now, and not at the timeout. Failing clears the address, and
-         * by then the DNS lookup may have filled it in. */
-        etcd_fail_call(etcd, etcd_unreachable);
+        /* A DNS lookup may be under way. We must fail now, because failing
+         * clears the address. A later failure would discard the lookup's
+         * result. */
+        etcd_call_failed(etcd, etcd_unreachable);
         return;
     }
     buf_printf(&etcd->conn->out, "%s HTTP/1.0\r\nContent-Length: %zu\r\n\r\n%s",
@@ -6878,6 +6940,8 @@ static void etcd_start_call(struct etcd *etcd, enum etcd_call call,
     conn_schedule(etcd->conn);
 }
 
+/* The pieces of a transaction. The base64 of OLD goes after the condition, and
+ * the base64 of NEW after ETCD_THEN_PUT. */
 #define ETCD_IF_ABSENT \
     "{\"compare\":[{" ETCD_KEY ",\"target\":\"MOD\",\"mod_revision\":\"0"
 #define ETCD_IF_EQUAL \
@@ -6887,11 +6951,12 @@ static void etcd_start_call(struct etcd *etcd, enum etcd_call call,
 #define ETCD_AND_GET "\"}}," ETCD_GET "],\"failure\":[" ETCD_GET "]}"
 
 /* A poll's condition is that the value is empty, which it never is. Unlike a
- * plain read, this transaction fails if etcd would reject a write. */
+ * plain read, this transaction fails if etcd would reject a write, for example
+ * because it is over its quota. */
 #define ETCD_POLL ETCD_IF_EQUAL ETCD_THEN_PUT ETCD_AND_GET
 
 /* Rule E1. Try to store planner.proposal, on condition that the key holds the
- * text `expected`. An empty text means that the key must be absent. */
+ * text `expected`. If `expected` is empty, the key must be absent. */
 static void etcd_swap(struct etcd *etcd, struct etcd_server *server,
                       struct slice expected) {
     struct buf text = {0}, body = {0};
@@ -6913,44 +6978,72 @@ static void etcd_swap(struct etcd *etcd, struct etcd_server *server,
 /* -------------------------------------------------------------- etcd sidecar
  *
  * A few of the nodes run etcd as a child process, their sidecar. This chapter
- * starts that process, restarts it and finds ports for it. The next chapter
- * decides which nodes run one, and explains what a generation is.
+ * starts that process, restarts it and finds ports for it. A sidecar uses two
+ * adjacent ports, the first for clients and the second for other sidecars.
  *
- * The sidecar must not outlive the node, even after kill -9. We therefore start
- * a shell, which does two things. It starts a background job that waits on a
- * pipe from this process, the lifeline, and then it replaces itself with etcd.
- * When the lifeline is closed, the job gives etcd a moment to transfer its
- * leadership, and then kills the whole process group.
+ * The next chapter decides which nodes run a sidecar. Whenever that changes,
+ * all sidecars are replaced by a new etcd cluster, a new "generation".
+ *
+ * The sidecar must not outlive the node, even after kill -9. POSIX cannot tie a
+ * process to its parent, but it does close a dead process's pipes. So we start
+ * a shell, which forks a watchdog and then replaces itself with etcd:
+ *
+ *                  lifeline                   signals
+ *      node  ------------------>  watchdog  ----------->  etcd
+ *
+ * Nothing is ever written to the lifeline. When that pipe is closed, the
+ * watchdog stops etcd. We stop a sidecar on purpose in the same way.
+ *
+ * On every tick, sidecar_step() finds one of these situations:
+ *
+ *   Situation                        What it does
+ *   ------------------------------   ------------------------------------------
+ *   The process is running.          Nothing.
+ *   We are not an etcd member.       Nothing.
+ *   The process has just exited.     Waits one second for each start so far.
+ *   etcd's directory exists.         Starts etcd, and counts a start.
+ *   etcd's directory is missing.     Only counts a start (rule E4).
  */
 
 #define ETCD_FIRST_PORT 2379
 
-/* We ask for a new generation after three starts. If the sidecar fails in that
- * generation too, we allow six starts, which take 15 seconds. */
+/* If the sidecar has exited three times in one generation, we ask for a new
+ * generation. If that does not help, the next one probably will not either, so
+ * from then on we ask only after six starts, which take 15 seconds. */
 #define SIDECAR_START_LIMIT  3
-#define SIDECAR_SECOND_LIMIT 6
+#define SIDECAR_RAISED_LIMIT 6
 
 #define SIDECAR_RESTART_MS 1000 /* Multiplied by the start count. */
 
-/* $1 holds the words from sidecar_start(). The environment is cleared, because
- * proxy settings and ETCD_ variables would affect etcd. Fast elections shorten
- * failover, and dropping old views saves memory. */
+/* The script's standard input is the lifeline. */
 static const char sidecar_script[] =
+    /* Split $1 into the six words that sidecar_start() has joined. */
     "set -f; set -- $1; name=$1 dir=$2 host=$3 bind=$4 port=$5 members=$6; "
-    "exec 3<&0; { read -r line; kill $$ && sleep 0.1; kill -9 0; } <&3 "
-    "2>/dev/null & "
+
+    /* A background job has no standard input, so copy the lifeline to 3. */
+    "exec 3<&0; "
+
+    /* This is the watchdog. When the lifeline closes, it sends SIGTERM to etcd,
+     * which has the shell's process id. It allows 100 ms for etcd to transfer
+     * its leadership, and then kills the whole process group. */
+    "{ read -r line; kill $$ && sleep 0.1; kill -9 0; } <&3 2>/dev/null & "
+
+    /* Clear the environment, since proxies and ETCD_ variables affect etcd. */
     "exec env -i PATH=\"$PATH\" "
     "${ETCD_UNSUPPORTED_ARCH:+ETCD_UNSUPPORTED_ARCH=$ETCD_UNSUPPORTED_ARCH} "
     "etcd --name $name --data-dir $dir "
+
+    /* The token keeps the sidecars of different generations apart. */
     "--initial-cluster $members --initial-cluster-token $dir "
     "--advertise-client-urls http://$host:$port "
     "--listen-client-urls http://$bind:$port "
     "--initial-advertise-peer-urls http://$host:$((port + 1)) "
     "--listen-peer-urls http://$bind:$((port + 1)) "
-    "--heartbeat-interval 50 --election-timeout 500 "
-    "--snapshot-count 1000 --auto-compaction-mode revision "
-    "--auto-compaction-retention 100 --logger zap --log-level error "
-    "</dev/null >>etcd.log 2>&1 3<&-";
+
+    /* Fast elections shorten failover, and dropping old views saves memory. */
+    "--heartbeat-interval 50 --election-timeout 500 --snapshot-count 1000 "
+    "--auto-compaction-mode revision --auto-compaction-retention 100 "
+    "--logger zap --log-level error </dev/null >>etcd.log 2>&1 3<&-";
 
 /* Delete the directories of all generations before the directory $1. */
 static const char cleanup_script[] =
@@ -6974,14 +7067,16 @@ static pid_t shell_start(const char *script, const char *argument,
     return pid;
 }
 
-/* At startup, find out whether we can run etcd and where it should listen. */
+/* At startup, find out where etcd should listen and whether it is installed. A
+ * founder of a new cluster exits if it is not, and otherwise creates the
+ * directory for generation 0. */
 static void sidecar_prepare(struct sidecar *sidecar) {
     struct endpoint endpoint = endpoint_lookup(node->flags.listen, 0);
     char address[INET6_ADDRSTRLEN] = "0.0.0.0";
     bool is_founding =
         sidecar->server != NULL && node->identity != IDENTITY_JOINED;
 
-    /* etcd needs a numeric address to listen on. We use that of -listen if
+    /* etcd needs a numeric address to listen on. We use the -listen address if
      * -listen, -host and our etcd URL all agree. Otherwise etcd listens on
      * every interface. */
     bool has_own_host =
@@ -7034,42 +7129,50 @@ static void sidecar_start(struct sidecar *sidecar) {
     buf_free(&words);
 }
 
-/* Kill the sidecar, if there is one. sidecar_step() notices when it is gone. */
+/* Close the lifeline, which makes the watchdog kill the sidecar. sidecar_step()
+ * notices when the process is gone. */
 static void sidecar_kill(struct sidecar *sidecar) {
     if (sidecar->lifeline_fd > 0)
         close(sidecar->lifeline_fd);
     sidecar->lifeline_fd = 0;
 }
 
-/* Return true if the running process belongs to the current generation. */
+/* Return true if this generation's sidecar is running. While start_count is 0,
+ * any process still belongs to the previous generation. */
 static bool sidecar_is_running(const struct sidecar *sidecar) {
     return sidecar->pid > 0 && sidecar->start_count > 0;
 }
 
-/* Return true if the sidecar keeps failing, and a fresh start could help. */
+/* Return true if the sidecar has exited too often in this generation. A new
+ * generation may help, unless the disk is full. */
 static bool sidecar_has_failed(const struct sidecar *sidecar) {
     return sidecar->start_count >= sidecar->start_limit &&
            !sidecar_is_running(sidecar) && !disk_is_full();
 }
 
-/* Start the sidecar if we are an etcd member and it is not running. */
+/* Notice when the sidecar exits, and start it when it is due. */
 static void sidecar_step(struct sidecar *sidecar) {
+    /* SIGCHLD is ignored, so waitpid() fails once the process is gone. */
     if (sidecar->pid > 0 && waitpid(sidecar->pid, NULL, WNOHANG) == 0) {
-        sidecar->down_since = node->now;
+        sidecar->last_active_at = node->now;
         return;
     }
     sidecar->pid = 0;
-    sidecar_kill(sidecar); /* This ends the shell's background job. */
+    sidecar_kill(sidecar); /* This ends the watchdog. */
 
     uint64_t delay_ms = sidecar->start_count * SIDECAR_RESTART_MS;
-    if (sidecar->server == NULL || node->now < sidecar->down_since + delay_ms)
+    if (sidecar->server == NULL ||
+        node->now < sidecar->last_active_at + delay_ms)
         return;
-    sidecar->down_since = node->now;
+    sidecar->last_active_at = node->now;
     sidecar->start_count++;
+
+    /* If the disk was too full for etcd's directory, try to create it again. */
     if (sidecar->awaits_space)
         view_save(NULL);
 
-    /* Rule E4. etcd would create the directory if it were missing. */
+    /* Rule E4. Without its directory, etcd would create a new one and forget
+     * its votes. */
     bool has_directory = access(sidecar->directory, F_OK) == 0;
     if (sidecar->start_count <= sidecar->start_limit)
         server_log(
@@ -7083,9 +7186,9 @@ static void sidecar_step(struct sidecar *sidecar) {
         sidecar_start(sidecar);
 }
 
-/* Return true if another program listens on a port, or if the view reserves the
- * port for another node on our host. A node with our name is either this node
- * or the one that we are replacing, so its port is available. */
+/* Return true if another program listens on a port, or if the view names it as
+ * the etcd port of another node on our host. A node with our name is either
+ * this node or the one that we are replacing, so its port is available. */
 static bool port_is_taken(unsigned port) {
     for (unsigned slot = 0; slot < NODES_MAX; slot++) {
         const struct member *member = &node->view->members[slot];
@@ -7096,7 +7199,8 @@ static bool port_is_taken(unsigned port) {
             return true;
     }
 
-    /* While our sidecar is running, it is the program that holds our port. */
+    /* While our sidecar runs, we cannot tell its sockets from another
+     * program's, so we skip this test. */
     return node->sidecar.pid == 0 &&
            socket_bind_error(node->sidecar.bind_host, port) == EADDRINUSE;
 }
@@ -7105,9 +7209,9 @@ static bool port_is_taken(unsigned port) {
  * cannot run etcd. We prefer our previous port, and then the one in
  * -initialCluster.
  *
- * etcd does not start if two of its members have the same URL. The result must
- * therefore not be kept for a later view, in which another node may have taken
- * the port. */
+ * etcd does not start if two of its members have the same URL. So this must be
+ * called afresh for each proposal, in case another node has taken the port
+ * since the last one. */
 static unsigned sidecar_choose_port(void) {
     unsigned port = own_directory_entry()->etcd_port;
 
@@ -7127,7 +7231,7 @@ static unsigned sidecar_choose_port(void) {
  * A few of the nodes run etcd, and we call them the etcd members. When nodes
  * come and go, etcd has to move to other nodes. The usual way is to add and
  * remove etcd members one at a time. That takes several steps, any of which can
- * fail, and it is impossible once a majority of etcd is lost.
+ * fail, and it is impossible once a majority of the etcd members is lost.
  *
  * Our etcd holds just one small value, the view, and every node has a copy of
  * it. So we never reconfigure etcd. We stop it for good, and start a new etcd
@@ -7137,13 +7241,13 @@ static unsigned sidecar_choose_port(void) {
  *
  * Each of these etcd clusters is a generation, and its members never change.
  * The last view that a generation stores is its seal, which names the members
- * of the next generation. A generation is numbered after the seal that created
- * it, so view 21 creates generation 21.
+ * of the next generation. A generation takes its number from the seal that
+ * created it, so view 21 creates generation 21.
  *
  * THE PATH OF ONE MOVE
  *
- *   1. A node notices that other nodes should run etcd, or that its own sidecar
- *      keeps failing (etcd_needs_replacement()).
+ *   1. A node notices that etcd should run on different nodes, or that its own
+ *      sidecar keeps failing (etcd_needs_replacement()).
  *   2. The node stores a seal in the old etcd, with an ordinary swap
  *      (plan_seal()).
  *   3. The seal spreads from node to node, like any other view. Each new etcd
@@ -7158,22 +7262,24 @@ static unsigned sidecar_choose_port(void) {
  *
  * Generation 0 is special, because no seal created it. It is either an external
  * etcd, which is never sealed, or the etcd that -initialCluster describes. The
- * founders create the first view in that etcd, and seal it a second later.
+ * nodes in that list, the founders, create the first view. A second later they
+ * seal generation 0, and from then on the view says where etcd runs.
  *
  * RULES
  *
  *   E1. A swap compares the whole text of the view. We cannot use etcd's
  *       revision numbers, because they start again in each generation.
- *   E2. No node tries to replace a seal. The generation that holds the seal
+ *   E2. No node ever swaps against a seal. The generation that holds the seal
  *       therefore never changes again.
  *   E3. The first view in a new generation is a copy of the seal, with the next
- *       view number. It is stored only if the new etcd is still empty.
- *   E4. A node takes part in a generation with only one etcd directory. If that
- *       directory is lost, the node does not create another one, because Raft
- *       is unsafe if a member forgets its votes. The node proposes a new
- *       generation instead.
- *   E5. A node never goes back to an older view, not even after a restart. If
- *       etcd holds an older view or no view, the node treats etcd as down.
+ *       view number. A node stores it only if the new etcd is still empty, and
+ *       only through the node's own sidecar, whose generation the node knows.
+ *   E4. A node creates its etcd directory at most once per generation, because
+ *       Raft is unsafe if a member forgets its votes. If the directory is lost,
+ *       the node proposes a new generation through the remaining etcd members.
+ *   E5. A node restarts from the view that it has saved, and adopts only newer
+ *       views. If etcd holds an older view or no view, the node treats etcd as
+ *       down.
  *   E6. The first view is created only if nothing suggests that the cluster
  *       already exists.
  *
@@ -7202,7 +7308,7 @@ static unsigned sidecar_choose_port(void) {
  *     finds the seal in its saved view or in generation 7, and the move
  *     continues with step 3.
  *
- * WHY EACH VIEW HAS ONE SUCCESSOR
+ * WHY EACH VIEW HAS AT MOST ONE SUCCESSOR
  *
  * The proofs in "Replication" assume that the views form a single sequence. A
  * single etcd guarantees that. We show that a series of generations does too.
@@ -7215,32 +7321,34 @@ static unsigned sidecar_choose_port(void) {
  *      with its own seal (E2). Each swap in between increments the view number.
  *      So every view is stored in exactly one generation.
  *   3. Suppose that view V is not a seal. A swap against V succeeds only in the
- *      generation that holds V (E1), and only once. So V has one successor.
- *   4. Suppose that V is a seal. Several nodes may try to store its successor,
- *      but they all store a copy of V (E3). So V has one successor too.
+ *      generation that holds V (E1), and only once.
+ *   4. Suppose that V is a seal. No node swaps against V (E2). Several nodes
+ *      may try to store its successor in the new generation, but they all store
+ *      the same copy of V (E3).
  *
  * WHAT IS DELIBERATELY NOT HANDLED
  *
  *   - If a majority of the new etcd members cannot run etcd, for example
  *     because of a firewall, the view cannot change until an operator fixes
  *     that.
- *   - If a majority of etcd is lost, no node can store a seal. An operator can
- *     then make one node adopt a seal without asking etcd; see
- *     etcd_force_restart(). The proof does not cover that seal. It is safe only
- *     if that node can reach all other nodes that are running.
+ *   - If a majority of the etcd members is lost, no node can store a seal. An
+ *     operator can then make one node adopt a seal without asking etcd; see
+ *     etcd_force_restart(). The proof does not cover that seal. The operator
+ *     must first start every node that still has data, let those nodes exchange
+ *     their views, and make sure that the rest are down.
  *   - Rule E4 cannot catch every loss of votes. A node does not notice if its
  *     etcd directory is replaced by an older copy, or if its whole data
- *     directory is wiped or restored in the first moments of a generation. In
- *     those cases we rely on etcd, which exits when the other members remember
- *     entries that it has lost.
+ *     directory is wiped or restored before the generation has stored its
+ *     second view. In those cases we rely on etcd, which exits when the other
+ *     members remember entries that it has lost.
  */
 
 #define ETCD_DIRECTORY_FORMAT "etcd-%" PRIu64 /* Ends with the generation. */
 
 #define ETCD_MEMBERS_MIN 3 /* If the cluster has enough nodes. */
 
-/* We seal only if no node has joined, restarted or left for this long. By then
- * we know which of the new nodes are alive. */
+/* plan_seal() waits until no node has joined, restarted or left for this long.
+ * By then we know which of the new nodes are alive. */
 #define SEAL_DELAY_MS (PEER_TIMEOUT_MS + HEARTBEAT_MS)
 
 /* Before we create a cluster, the nodes of an existing cluster get some time to
@@ -7250,9 +7358,6 @@ static unsigned sidecar_choose_port(void) {
 #define BOOTSTRAP_QUIET_MS 5000
 
 #define DISCOVERY_INTERVAL_MS 2000 /* Between calls to the node in -join. */
-
-/* A forced view skips at least this many numbers. */
-#define FORCE_STEP 65536
 
 /* A view's `generation` is the etcd that will store the next view. In a seal,
  * that is the new generation, which has the seal's own number. */
@@ -7315,9 +7420,9 @@ static unsigned etcd_best_candidate(const struct replica_set *chosen) {
     return best_slot;
 }
 
-/* Return the slots of the nodes that should run etcd. We want three of them, or
- * as many as a partition has replicas, so that etcd survives as many failures
- * as the data does. */
+/* Return the nodes that should run etcd, using a replica set as a plain set of
+ * slots. We want three nodes, or the replication factor if that is higher, so
+ * that etcd stays available as long as the partitions do. */
 static struct replica_set etcd_choose_members(void) {
     struct replica_set chosen = {0};
 
@@ -7362,8 +7467,8 @@ static bool etcd_is_moving(void) {
 
 /* ---- Step 2: sealing a generation. */
 
-/* If etcd should move now, turn `next` into a seal and return true. `next` must
- * not contain any other change. */
+/* If etcd should move now, turn `next` into a seal and return true. The caller
+ * has found nothing else to change in the view. */
 static bool plan_seal(struct view *next) {
     bool is_stable =
         node->now >= node->planner.members_changed_at + SEAL_DELAY_MS;
@@ -7376,7 +7481,7 @@ static bool plan_seal(struct view *next) {
         next->members[slot].runs_etcd = replica_set_contains(&chosen, slot);
     next->generation = next->number;
 
-    /* If our sidecar has been failing, another program may have its port. */
+    /* Choose our port again, in case another program has taken it. */
     next->members[node->my_slot].etcd_port = sidecar_choose_port();
     return true;
 }
@@ -7406,8 +7511,9 @@ static void plan_own_entry(struct view *next, unsigned slot) {
  * just introduced, if we are one of its members. Return false if the disk has
  * no space for the directory.
  *
- * view_save() calls this before it saves the view. If a node restarts with that
- * view and finds no directory, the directory must therefore have been lost. */
+ * view_save() calls this before it saves the view, and never again for that
+ * generation. If the directory is missing after a restart, we therefore stay
+ * out of the generation. */
 static bool etcd_create_directory(void) {
     const struct view *view = node->view;
     char name[32];
@@ -7415,20 +7521,22 @@ static bool etcd_create_directory(void) {
     if (!own_directory_entry()->runs_etcd)
         return true;
 
-    /* If the generation is already in use, we may have voted in it, and then
-     * have been restored from a backup that predates it. */
+    /* A node that is slightly late sees the copy of the seal first, so we allow
+     * that view too. After that, we cannot tell whether we are merely late, or
+     * have voted in this generation and then been restored from a backup. */
     if (view->number > view->generation + 1)
         return true;
     snprintf(name, sizeof name, ETCD_DIRECTORY_FORMAT, view->generation);
     return mkdir(name, 0700) == 0 || !is_out_of_space(errno);
 }
 
-/* Kill the sidecar of the sealed generation, and delete its directory. */
+/* Kill the sidecar of the sealed generation and delete all earlier etcd
+ * directories. */
 static void sidecar_leave_generation(struct sidecar *sidecar) {
     /* If the sidecar fails in the new generation too, we will wait longer
      * before we ask for another one. */
     if (sidecar->start_count >= sidecar->start_limit)
-        sidecar->start_limit = SIDECAR_SECOND_LIMIT;
+        sidecar->start_limit = SIDECAR_RAISED_LIMIT;
     sidecar->start_count = 0;
     sidecar->server = NULL;
     sidecar_kill(sidecar);
@@ -7447,7 +7555,7 @@ static void etcd_follow_view(struct etcd *etcd) {
     if (view == NULL || view->generation <= etcd->generation ||
         node->flags.etcd != NULL)
         return;
-    etcd_end_call(etcd);
+    etcd_close_call(etcd);
     etcd->generation = view->generation;
     etcd->server_count = 0;
     etcd->must_overwrite = false;
@@ -7466,10 +7574,10 @@ static void etcd_follow_view(struct etcd *etcd) {
     server_log("info", "using etcd generation %" PRIu64 ": members=%u",
                etcd->generation, etcd->server_count);
 
-    /* We may have restarted on a new host that the view does not know yet. If
-     * we are the only etcd member, our sidecar can simply use the new host.
-     * Otherwise the other members could not reach our sidecar, so we run none
-     * until plan_own_entry() has begun another generation. */
+    /* The view may still list our previous host. If we are the only etcd
+     * member, our sidecar can simply use the new host. Otherwise the other
+     * members could not reach our sidecar, so we run none until
+     * plan_own_entry() has begun another generation. */
     if (sidecar->server != NULL && etcd->server_count == 1)
         strcpy(sidecar->server->endpoint.host, node->self.host);
     else if (strcmp(own_directory_entry()->host, node->self.host) != 0)
@@ -7478,10 +7586,12 @@ static void etcd_follow_view(struct etcd *etcd) {
 
 /* ---- Recovering from the loss of etcd. */
 
+#define FORCE_STEP 65536 /* A forced view skips at least this many numbers. */
+
 /* Plan a forced view, which bypasses the usual compare-and-swap. A node that is
  * down may have seen later views than ours, so we skip far ahead of their
- * numbers and end every epoch. The step is random, so that two nodes do not
- * force different views with the same number. */
+ * numbers and end every epoch. The step is random, so that two nodes are
+ * unlikely to force different views with the same number. */
 static void plan_forced_view(struct view *next) {
     plan_begin(next);
     next->number += FORCE_STEP + random_id() % FORCE_STEP;
@@ -7525,7 +7635,7 @@ static enum error etcd_force_restart(struct etcd *etcd) {
  *   Occasion                     etcd must hold    We store
  *   --------------------------   ---------------   --------------------------
  *   The cluster is new.          nothing           the first view (E6)
- *   An external etcd is forced.  what it returned  a forced view
+ *   An operator forces a view.   what it returned  a forced view
  *   Our view is a seal.          nothing           a copy of the seal (E3)
  *   The view should change.      our view          the next view, or a seal
  */
@@ -7534,7 +7644,9 @@ static enum error etcd_force_restart(struct etcd *etcd) {
  *
  * An empty data directory does not prove that the cluster is new, since the
  * real disk may not be mounted. So every founder's etcd must have told us that
- * it is empty, and no other node may have tried to connect to us recently. */
+ * it is empty, and no other node may have tried to connect to us recently.
+ * Polls visit the servers in turn, so server_count empty responses in a row
+ * cover them all. */
 static bool node_may_bootstrap(const struct etcd *etcd) {
     bool is_founder = node->sidecar.server != NULL;
     bool is_quiet = node->now >= node->planner.bootstrap_after;
@@ -7569,7 +7681,7 @@ static bool etcd_propose(struct etcd *etcd, struct view *next) {
     } else if (view_is_seal(view)) {
         /* Step 5, and rules E2 and E3. We write only through our own sidecar,
          * because we know which generation it belongs to. Another node's port
-         * may already lead to a later generation that is also still empty. */
+         * may already belong to a later generation that is also still empty. */
         if (!sidecar_is_running(&node->sidecar))
             return false;
         assert(etcd->generation == view->generation);
@@ -7603,10 +7715,10 @@ static void etcd_step(struct etcd *etcd) {
         node->runtime > etcd->call_started_runtime + ETCD_TIMEOUT_MS;
 
     if (etcd->call != CALL_NONE && has_expired)
-        etcd_fail_call(etcd, etcd_unreachable);
+        etcd_call_failed(etcd, etcd_unreachable);
 
-    /* We make one call at a time. Only a poll can be abandoned for a swap,
-     * because an eviction must not wait for a poll of a paused server. */
+    /* A swap may interrupt a poll, so that a paused server cannot delay an
+     * eviction. Any other call has to finish first. */
     if (etcd->call == CALL_SWAP || etcd->call == CALL_DISCOVER ||
         node->now < etcd->retry_at)
         return;
