@@ -990,29 +990,21 @@ static void stderr_write(const char *prefix, const char *format, va_list args) {
     (void)written; /* There is nowhere to report a failure. */
 }
 
-/* Print a line without a timestamp. */
-static void PRINTF_LIKE print_line(const char *prefix, const char *format,
-                                   ...) {
-    va_list args;
-
-    va_start(args, format);
-    stderr_write(prefix, format, args);
-    va_end(args);
-}
-
 /* Log an event, preceded by the UTC time and the level, which is "debug",
- * "info", "warning", "error" or "fatal". */
+ * "info", "warning", "error" or "fatal". If the level is NULL, print only the
+ * text. */
 static void PRINTF_LIKE server_log(const char *level, const char *format, ...) {
     struct timespec now;
     struct tm utc = {0};
-    char date[32], prefix[64];
+    char date[32], prefix[64] = "";
     va_list args;
 
     clock_gettime(CLOCK_REALTIME, &now);
     gmtime_r(&now.tv_sec, &utc);
     strftime(date, sizeof date, "%Y-%m-%dT%H:%M:%S", &utc);
-    snprintf(prefix, sizeof prefix, "%s.%03ldZ %s ", date,
-             now.tv_nsec / 1000000, level);
+    if (level != NULL)
+        snprintf(prefix, sizeof prefix, "%s.%03ldZ %s ", date,
+                 now.tv_nsec / 1000000, level);
     va_start(args, format);
     stderr_write(prefix, format, args);
     va_end(args);
@@ -2803,10 +2795,10 @@ static bool http_parse_request_line(struct slice line, struct http *http) {
 /* Return the field that stores a header, or NULL if we ignore that header. */
 static struct slice *http_header_field(struct http *http, struct slice name) {
 #define HEADER(name, field) \
-    { name, sizeof name - 1, offsetof(struct http, field) }
+    { name, offsetof(struct http, field) }
     static const struct {
         const char *name;
-        size_t len, offset;
+        size_t offset;
     } headers[] = {
         HEADER("Host", host),
         HEADER("Content-Length", content_length),
@@ -2825,8 +2817,7 @@ static struct slice *http_header_field(struct http *http, struct slice name) {
     };
 
     for (size_t i = 0; i < ARRAY_LENGTH(headers); i++)
-        if (name.len == headers[i].len &&
-            slice_equals_nocase(name, headers[i].name))
+        if (slice_equals_nocase(name, headers[i].name))
             return (void *)((char *)http + headers[i].offset);
     return NULL;
 }
@@ -4162,15 +4153,8 @@ static void report_refresh(void) {
     report_store(node->my_slot, report);
 }
 
-/* Append a report as one string, including its NUL. */
-static void report_format(struct buf *out, const struct node_report *report) {
-    buf_printf(out, "%d %d %d %" PRIu64 " %" PRIu64 " %s%c",
-               report->is_disk_full, report->is_sync_overdue,
-               report->declines_leadership, report->keys, report->bytes,
-               report->disk_problem, '\0');
-}
-
-/* Parse that string. Any field that is missing or malformed is left empty. */
+/* Parse a report that handle_heartbeat() has sent. Any field that is missing or
+ * malformed is left empty. */
 static struct node_report report_parse(struct slice body) {
     struct node_report report = {0};
     struct slice text;
@@ -4231,6 +4215,7 @@ static void handle_heartbeat(struct conn *link, const struct message *message) {
     bool is_live_member = slot != NO_SLOT && !node->peers[slot].has_exited;
     bool has_current_view =
         message->heartbeat.view_number >= node->view->number;
+    const struct node_report *report = &node->peers[node->my_slot].report;
     struct message reply = {.type = MESSAGE_HEARTBEAT_REPLY};
     struct buf report_text = {0};
 
@@ -4240,7 +4225,12 @@ static void handle_heartbeat(struct conn *link, const struct message *message) {
         node->peers[slot].lease_granted_until = now_ms() + LEASE_GRANT_MS;
         reply.heartbeat.grants_lease = true;
     }
-    report_format(&report_text, &node->peers[node->my_slot].report);
+
+    /* The body is our report as one string, including its NUL. */
+    buf_printf(&report_text, "%d %d %d %" PRIu64 " %" PRIu64 " %s%c",
+               report->is_disk_full, report->is_sync_overdue,
+               report->declines_leadership, report->keys, report->bytes,
+               report->disk_problem, '\0');
     reply.body = buf_slice(&report_text);
     message_send(link, &reply);
     buf_free(&report_text);
@@ -5418,16 +5408,10 @@ static void follower_step(struct partition *partition) {
     if (follower->state == FOLLOWER_STREAMING &&
         learner_log_is_broken(partition))
         follower_reset_handshake(follower);
-    switch (follower->state) {
-    case FOLLOWER_IDLE:
+    if (follower->state == FOLLOWER_IDLE)
         follower_send_fetch(partition);
-        break;
-    case FOLLOWER_HANDSHAKE:
-        break;
-    case FOLLOWER_STREAMING:
+    if (follower->state == FOLLOWER_STREAMING)
         follower_send_ack(partition);
-        break;
-    }
 }
 
 /* Assert what must hold for a partition between any two steps. */
@@ -11363,7 +11347,7 @@ static void node_announce_ready(void) {
     if (node->flags.peer_port == 0)
         server_log("info", "picked a free port: peerPort=%u",
                    node->self.peer_port);
-    print_line("ready ", "http://%s:%u", node->self.host, node->self.port);
+    server_log(NULL, "ready http://%s:%u", node->self.host, node->self.port);
 }
 
 /* Do the work that is due every HEARTBEAT_MS, and after each new view. */
