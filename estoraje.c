@@ -4177,7 +4177,9 @@ static void peer_exchange_views(struct conn *link, uint64_t peer_view_number) {
                               .view_number = node->view->number,
                               .body = buf_slice(&node->view->text)};
 
-    if (remote->slot != NO_SLOT)
+    /* Heartbeats on different links can overtake each other. */
+    if (remote->slot != NO_SLOT &&
+        peer_view_number > node->peers[remote->slot].view_number)
         node->peers[remote->slot].view_number = peer_view_number;
     if (max(peer_view_number, remote->sent_view_number) >= message.view_number)
         return;

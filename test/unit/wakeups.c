@@ -83,6 +83,21 @@ static void test_lagging_follower_gets_a_write_without_a_tick(void **state) {
     buf_free(&node->read_buffer);
 }
 
+/* A heartbeat on the busy data link arrives after a later one on the heartbeat
+ * link. The partition must not have to wait for yet another heartbeat. */
+static void test_overtaken_heartbeat_does_not_delay_an_epoch(void **state) {
+    static struct view view;
+    struct conn link = {.remote.slot = 1};
+
+    (void)state;
+    node->view = &view;
+    node->peers[1].lease_granted_until = UINT64_MAX;
+    peer_exchange_views(&link, only_us.epoch);
+    peer_exchange_views(&link, only_us.epoch - 1);
+
+    assert_true(partition_can_join_epoch(&partition));
+}
+
 #define LEADER_TEST(test) \
     cmocka_unit_test_setup_teardown(test, set_up_leader, tear_down_leader)
 
@@ -90,6 +105,7 @@ int main(void) {
     const struct CMUnitTest tests[] = {
         LEADER_TEST(test_durable_write_starts_its_sync_without_a_tick),
         LEADER_TEST(test_lagging_follower_gets_a_write_without_a_tick),
+        LEADER_TEST(test_overtaken_heartbeat_does_not_delay_an_epoch),
     };
 
     return cmocka_run_group_tests(tests, NULL, NULL);
