@@ -7446,8 +7446,11 @@ static bool etcd_needs_replacement(void) {
     return sidecar_has_failed(&node->sidecar);
 }
 
-/* Return true if etcd is being replaced, or is about to be. */
+/* Return true if etcd is being replaced, or is about to be. That includes the
+ * case that we should be running a sidecar but cannot start it. */
 static bool etcd_is_moving(void) {
+    if (node->sidecar.server != NULL && node->sidecar.pid == 0)
+        return true;
     return view_is_seal(node->view) || etcd_needs_replacement();
 }
 
