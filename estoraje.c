@@ -7193,7 +7193,9 @@ static bool port_is_taken(unsigned port) {
 
 /* Return the etcd port to put into our entry of the next view, or 0 if we
  * cannot run etcd. We prefer our previous port, and then the one in
- * -initialCluster.
+ * -initialCluster. Otherwise we derive it from our peer port: 9000 gives 2379,
+ * 9001 gives 2381, and so on. Nodes of different clusters on one machine thus
+ * get different ports, even before their sidecars have bound them.
  *
  * etcd does not start if two of its members have the same URL. So this must be
  * called afresh for each proposal, in case another node has taken the port
@@ -7206,7 +7208,7 @@ static unsigned sidecar_choose_port(void) {
     if (port == 0)
         port = node->self.etcd_port;
     if (port == 0)
-        port = ETCD_FIRST_PORT;
+        port = ETCD_FIRST_PORT + 2 * (node->self.peer_port % 1000);
     while (port_is_taken(port) || port_is_taken(port + 1))
         port += 2;
     return port;
