@@ -7339,11 +7339,11 @@ static unsigned sidecar_choose_port(void) {
  * By then we know which of the new nodes are alive. */
 #define SEAL_DELAY_MS (PEER_TIMEOUT_MS + HEARTBEAT_MS)
 
-/* Before we create a cluster, the nodes of an existing cluster get some time to
- * connect to us. If a node does connect, we wait for five seconds of
- * silence. */
+/* Before we create a cluster, the nodes of an existing cluster get this long to
+ * connect to us. */
 #define BOOTSTRAP_DELAY_MS 200
-#define BOOTSTRAP_QUIET_MS 5000
+
+#define BOOTSTRAP_YIELD_POLLS 15 /* The head start of a founder with data. */
 
 #define DISCOVERY_INTERVAL_MS 2000 /* Between calls to the node in -join. */
 
@@ -7635,9 +7635,9 @@ static enum error etcd_force_restart(struct etcd *etcd) {
  *
  * An empty data directory does not prove that the cluster is new, since the
  * real disk may not be mounted. So every founder's etcd must have told us that
- * it is empty, and no other node may have tried to connect to us recently.
- * Polls visit the servers in turn, so server_count empty responses in a row
- * cover them all. */
+ * it is empty, and no other node may have tried to connect to us since we
+ * started. Polls visit the servers in turn, so server_count empty responses in
+ * a row cover them all. */
 static bool node_may_bootstrap(const struct etcd *etcd) {
     bool is_founder = node->sidecar.server != NULL;
     bool is_quiet = node->now >= node->planner.bootstrap_after;
@@ -7649,10 +7649,17 @@ static bool node_may_bootstrap(const struct etcd *etcd) {
     if (etcd->is_down && (is_founder || !is_quiet))
         plan_note_obstacle(
             "a new cluster is created only when all founders are running and "
-            "no existing cluster expects a node here; start the other "
-            "founders, or else check that -dataPath is mounted, or use -join");
-    return is_quiet &&
-           etcd->empty_count >= (is_founder ? etcd->server_count : 1);
+            "no "
+            "other cluster has contacted this node; start the other founders, "
+            "or check "
+            "that -dataPath is mounted, or use -join (see the README)");
+    if (!is_founder)
+        return is_quiet && etcd->empty_count > 0;
+
+    /* A founder that has data from running standalone must go first, because
+     * its data cannot join a cluster that another founder has created. */
+    unsigned extra_polls = node_has_logs() ? 0 : BOOTSTRAP_YIELD_POLLS;
+    return is_quiet && etcd->empty_count >= etcd->server_count + extra_polls;
 }
 
 /* Start a swap if there is an occasion for one. Return true if we did. */
@@ -10725,7 +10732,7 @@ static void directory_salvage(const char *path) {
  *
  * node_start() parses the command line, opens the data directory and the client
  * port, starts the worker threads, and loads the saved view. The event loop
- * does the rest: it starts the etcd sidecar, recovers the logs, opens the peer
+ * does the rest: it recovers the logs, starts the etcd sidecar, opens the peer
  * port, joins the view, catches up, and finally prints "ready".
  */
 
@@ -10919,7 +10926,7 @@ static void node_start(char **argv) {
 static bool handle_message(struct conn *link, const struct message *message) {
     /* The sender expects a member at our address; see node_may_bootstrap(). */
     if (node->view == NULL) {
-        node->planner.bootstrap_after = node->now + BOOTSTRAP_QUIET_MS;
+        node->planner.bootstrap_after = UINT64_MAX;
         return false;
     }
     if (message->protocol != PEER_PROTOCOL) {
@@ -11374,10 +11381,10 @@ static void loop_tick(struct loop *loop) {
     if (node->now >= loop->next_housekeeping_at)
         loop_housekeeping(loop);
     clients_limit_memory(loop);
-    etcd_follow_view(&node->etcd);
-    sidecar_step(&node->sidecar);
     if (!node->has_read_logs)
         return;
+    etcd_follow_view(&node->etcd);
+    sidecar_step(&node->sidecar);
 
     /* The peer port stays closed during recovery, which tells the other nodes
      * that our previous incarnation has exited. */
