@@ -7478,21 +7478,22 @@ static bool plan_seal(struct view *next) {
 }
 
 /* Fill in our entry in the view that we propose when we join or restart. The
- * address of an etcd member is fixed for the whole generation. So if we are an
- * etcd member and our host has changed, we turn that view into a seal. */
+ * etcd members and their addresses are fixed for the whole generation. So if we
+ * are an etcd member, but have a new host or can no longer run etcd, we turn
+ * that view into a seal. */
 static void plan_own_entry(struct view *next, unsigned slot) {
     const struct member previous = next->members[slot];
     struct member *entry = &next->members[slot];
 
     *entry = node->self;
     entry->status = previous.status;
-    entry->runs_etcd = previous.runs_etcd;
+    entry->runs_etcd = previous.runs_etcd && node->sidecar.can_run;
     if (entry->runs_etcd && strcmp(entry->host, previous.host) == 0) {
         entry->etcd_port = previous.etcd_port;
         return;
     }
     entry->etcd_port = sidecar_choose_port();
-    if (entry->runs_etcd)
+    if (previous.runs_etcd)
         next->generation = next->number;
 }
 
