@@ -3499,14 +3499,19 @@ static bool member_is_leaving(const struct member *member) {
     return member->status == MEMBER_LEAVING || member->status == MEMBER_FORCED;
 }
 
+/* Return the entry in a slot of the current view. The slot may be free. */
+static const struct member *member_at(unsigned slot) {
+    return &node->view->members[slot];
+}
+
 static const char *member_name(unsigned slot) {
-    return node->view->members[slot].name;
+    return member_at(slot)->name;
 }
 
 /* Return the slot of an incarnation, or NO_SLOT if it is not in the view. */
 static unsigned view_find_incarnation(uint64_t incarnation) {
     for (unsigned slot = 0; slot < NODES_MAX; slot++)
-        if (node->view->members[slot].incarnation == incarnation)
+        if (member_at(slot)->incarnation == incarnation)
             return slot;
     return NO_SLOT;
 }
@@ -3514,7 +3519,7 @@ static unsigned view_find_incarnation(uint64_t incarnation) {
 /* Return the slot of a data directory, or NO_SLOT if it is not in the view. */
 static unsigned view_find_directory(uint64_t directory_id) {
     for (unsigned slot = 0; slot < NODES_MAX; slot++)
-        if (node->view->members[slot].directory_id == directory_id)
+        if (member_at(slot)->directory_id == directory_id)
             return slot;
     return NO_SLOT;
 }
@@ -3525,7 +3530,7 @@ static const struct member *own_directory_entry(void) {
     static const struct member none;
     unsigned slot = view_find_directory(node->self.directory_id);
 
-    return slot != NO_SLOT ? &node->view->members[slot] : &none;
+    return slot != NO_SLOT ? member_at(slot) : &none;
 }
 
 /* Return the index of `slot` in an array, or `count` if it is not there. */
@@ -3590,7 +3595,7 @@ static void ring_compute(struct ring *ring) {
     struct ring_member candidates[NODES_MAX] = {0};
 
     for (unsigned slot = 0; slot < NODES_MAX; slot++) {
-        const struct member *member = &node->view->members[slot];
+        const struct member *member = member_at(slot);
 
         if (member_exists(member) && !member_is_leaving(member))
             candidates[slot] = (struct ring_member){member->name, member->zone};
@@ -4046,7 +4051,7 @@ static void peer_note_reply(struct peer *peer) {
 
 /* Return true if `slot` holds a member other than this node. */
 static bool slot_is_peer(unsigned slot) {
-    return slot != node->my_slot && member_exists(&node->view->members[slot]);
+    return slot != node->my_slot && member_exists(member_at(slot));
 }
 
 /* A peer's port has rejected our connection. Its process must have exited,
@@ -4289,7 +4294,7 @@ static void peer_open_link(unsigned slot, enum link_kind kind) {
     message.link_kind = kind;
     message.view_number = node->view->number;
     message.hello.from_incarnation = node->self.incarnation;
-    message.hello.to_incarnation = node->view->members[slot].incarnation;
+    message.hello.to_incarnation = member_at(slot)->incarnation;
     message.hello.token = cluster_token();
     message_send(link, &message);
 }
@@ -4302,8 +4307,7 @@ static void peer_maintain_links(unsigned slot) {
 
     if (data_link != NULL && data_link->is_established)
         peer->data_link_seen_at = node->now;
-    bool is_our_job =
-        node->self.incarnation <= node->view->members[slot].incarnation;
+    bool is_our_job = node->self.incarnation <= member_at(slot)->incarnation;
     bool is_overdue =
         node->now >= peer->data_link_seen_at + DATA_LINK_FALLBACK_MS;
 
@@ -5848,7 +5852,7 @@ static void view_describe_count(struct buf *out, unsigned slot,
 static void view_describe_member(struct buf *out, const struct view *old,
                                  unsigned slot) {
     const struct member *before = &old->members[slot];
-    const struct member *after = &node->view->members[slot];
+    const struct member *after = member_at(slot);
     bool is_same_directory = before->directory_id == after->directory_id;
 
     if (member_exists(before) && !is_same_directory)
@@ -5993,7 +5997,7 @@ static bool plan_promotions(const struct partition *partition,
 static bool replica_is_forced_out(struct partition *partition,
                                   const struct replica_set *set,
                                   unsigned slot) {
-    if (node->view->members[slot].status != MEMBER_FORCED)
+    if (member_at(slot)->status != MEMBER_FORCED)
         return false;
     if (replica_health(partition, slot) != HEALTH_FAILED)
         return false;
@@ -6112,7 +6116,7 @@ static void plan_forced_takeover(const struct partition *partition,
     for (unsigned rank = 0; rank < next->count; rank++) {
         unsigned slot = next->slots[rank];
 
-        if (node->view->members[slot].status != MEMBER_FORCED ||
+        if (member_at(slot)->status != MEMBER_FORCED ||
             !peer_is_unreachable(slot))
             return;
     }
@@ -6195,7 +6199,7 @@ static void plan_note_obstacle(const char *obstacle) {
 /* Return true if we may take over the name of an unreachable member that has
  * another data directory. */
 static bool member_can_be_replaced(unsigned slot) {
-    const struct member *member = &node->view->members[slot];
+    const struct member *member = member_at(slot);
     bool has_our_address = strcmp(member->host, node->self.host) == 0 &&
                            member->peer_port == node->self.peer_port;
 
@@ -6409,7 +6413,7 @@ static void exit_if_removed(bool was_member) {
 /* Reset a peer whose incarnation has changed since the view `old`, which may be
  * NULL. */
 static void peer_reset(unsigned slot, const struct view *old) {
-    const struct member *member = &node->view->members[slot];
+    const struct member *member = member_at(slot);
     struct peer *peer = &node->peers[slot];
 
     for (unsigned i = 0; i < node->loop.conn_count; i++)
@@ -7177,7 +7181,7 @@ static void sidecar_step(struct sidecar *sidecar) {
  * this node or the one that we are replacing, so its port is available. */
 static bool port_is_taken(unsigned port) {
     for (unsigned slot = 0; slot < NODES_MAX; slot++) {
-        const struct member *member = &node->view->members[slot];
+        const struct member *member = member_at(slot);
         bool is_neighbor = strcmp(member->host, node->self.host) == 0 &&
                            strcmp(member->name, node->self.name) != 0;
 
@@ -7366,7 +7370,7 @@ static bool etcd_is_external(void) {
  * candidate while it is unreachable, so that a mere restart does not cause a
  * new generation. */
 static bool node_is_etcd_candidate(unsigned slot) {
-    const struct member *member = &node->view->members[slot];
+    const struct member *member = member_at(slot);
 
     if (member->etcd_port == 0 || member_is_leaving(member))
         return false;
@@ -7440,8 +7444,7 @@ static bool etcd_needs_replacement(void) {
     if (2 * replica_set_reachable_count(&chosen) <= chosen.count)
         return false;
     for (unsigned slot = 0; slot < NODES_MAX; slot++)
-        if (node->view->members[slot].runs_etcd !=
-            replica_set_contains(&chosen, slot))
+        if (member_at(slot)->runs_etcd != replica_set_contains(&chosen, slot))
             return true;
 
     /* The right nodes run etcd, but our sidecar may need a fresh start. */
@@ -8991,7 +8994,7 @@ static void render_health(struct buf *out) {
 static void render_members(struct buf *out,
                            void (*render)(struct buf *, unsigned slot)) {
     for (unsigned slot = 0; slot < NODES_MAX; slot++)
-        if (member_exists(&node->view->members[slot]))
+        if (member_exists(member_at(slot)))
             render(out, slot);
 }
 
@@ -9057,7 +9060,7 @@ static void render_ready(struct buf *out) {
 
 /* Return a member's status as clients see it. */
 static const char *member_public_status(unsigned slot) {
-    const struct member *member = &node->view->members[slot];
+    const struct member *member = member_at(slot);
 
     if (peer_is_unreachable(slot))
         return "Down";
@@ -9066,7 +9069,7 @@ static const char *member_public_status(unsigned slot) {
 }
 
 static void render_member_status(struct buf *out, unsigned slot) {
-    const struct member *member = &node->view->members[slot];
+    const struct member *member = member_at(slot);
     const struct node_report *report = &node->peers[slot].report;
 
     buf_printf(out,
@@ -9084,7 +9087,7 @@ static void render_member_status(struct buf *out, unsigned slot) {
 }
 
 static void render_member_address(struct buf *out, unsigned slot) {
-    const struct member *member = &node->view->members[slot];
+    const struct member *member = member_at(slot);
 
     buf_printf(out,
                "{\"Name\":\"%s\",\"Host\":\"%s:%u\",\"ApiHost\":\"%s:%u\","
@@ -9129,7 +9132,7 @@ static void render_discovery(struct buf *out) {
 
 static void render_discovery_plain(struct buf *out) {
     for (unsigned slot = 0; slot < NODES_MAX; slot++) {
-        const struct member *member = &node->view->members[slot];
+        const struct member *member = member_at(slot);
 
         if (member_exists(member) && !peer_is_unreachable(slot))
             buf_printf(out, "%s:%u\n", member->host, member->port);
@@ -9393,7 +9396,7 @@ static unsigned member_find_by_name(struct slice name) {
     unsigned found = NO_SLOT;
 
     for (unsigned slot = 0; slot < NODES_MAX; slot++) {
-        if (!member_exists(&node->view->members[slot]) ||
+        if (!member_exists(member_at(slot)) ||
             !slice_equals(name, member_name(slot)))
             continue;
         if (found == NO_SLOT || peer_is_unreachable(slot))
@@ -9406,7 +9409,7 @@ static unsigned member_find_by_name(struct slice name) {
  * stay. */
 static bool member_has_successor(unsigned leaving_slot) {
     for (unsigned slot = 0; slot < NODES_MAX; slot++) {
-        const struct member *member = &node->view->members[slot];
+        const struct member *member = member_at(slot);
 
         if (slot == leaving_slot || !member_exists(member) ||
             peer_is_unreachable(slot))
@@ -9825,7 +9828,7 @@ static void respond_replicas(struct conn *conn, struct slice key) {
 
     buf_add_text(body, "[");
     for (unsigned rank = 0; rank < set->count; rank++) {
-        const struct member *member = &node->view->members[set->slots[rank]];
+        const struct member *member = member_at(set->slots[rank]);
 
         buf_printf(body, "\"%s:%u\",", member->host, member->port);
     }
