@@ -789,8 +789,8 @@ struct etcd {
     uint64_t generation; /* The generation that `servers` belong to. */
     struct etcd_server servers[NODES_MAX];
     unsigned server_count;
-    unsigned next_server; /* A round-robin cursor. */
-    struct etcd_server join_node;
+    unsigned next_server;                     /* A round-robin cursor. */
+    struct etcd_server join_node, discovered; /* See etcd_handle_urls(). */
 
     /* The current call, or else the latest one. */
     enum etcd_call call;
@@ -6814,98 +6814,6 @@ static void etcd_call_succeeded(struct etcd *etcd) {
     etcd_close_call(etcd);
 }
 
-/* ---- Responses. */
-
-/* Rule E5. Return why we cannot use the view that etcd holds, or NULL if we
- * can. `view` is NULL if etcd holds nothing or something else. */
-static const char *etcd_check_view(struct etcd *etcd, const struct view *view) {
-    struct view *ours = node->view;
-
-    if (etcd->stored_text.len == 0)
-        return etcd_empty;
-    if (view == NULL ||
-        (ours != NULL && !cluster_equals(&view->cluster, &ours->cluster))) {
-        /* Forget the text, so that a forced swap cannot replace it. */
-        etcd->stored_text.len = 0;
-        return "holds the view of another cluster; check the addresses";
-    }
-
-    /* A peer may have sent us a newer view while the call was under way. In
-     * that case etcd is not at fault, and view_adopt() ignores an outdated
-     * view. */
-    if (ours == NULL || ours->number > etcd->call_view_number)
-        return NULL;
-    if (view->number > ours->number ||
-        slice_equals(buf_slice(&view->text), buf_string(&ours->text)))
-        return NULL;
-    return "has an older view than this node" ETCD_RECOVERY_ADVICE;
-}
-
-/* Adopt the view in the result of a transaction, if it is usable. */
-static void etcd_handle_result(struct etcd *etcd, const char *json) {
-    etcd->stored_text.len = 0;
-    base64_decode(&etcd->stored_text, text_following(json, "\"value\":\""));
-
-    struct view *view = view_parse(buf_slice(&etcd->stored_text));
-    const char *problem = etcd_check_view(etcd, view);
-    if (problem != NULL) {
-        etcd_call_failed(etcd, problem);
-        view_free(view);
-        return;
-    }
-
-    /* Only one of the swaps against a view can succeed. If dozens of nodes all
-     * tried again at once, they would overload etcd. So a node that has lost
-     * waits for a random time, which grows as long as it keeps losing. */
-    bool has_lost =
-        etcd->call == CALL_SWAP && strstr(json, "succeeded") == NULL;
-    etcd->backoff_ms = has_lost ? min(3 * etcd->backoff_ms + ETCD_RETRY_MS,
-                                      ETCD_BACKOFF_MAX_MS)
-                                : 1;
-    etcd->retry_at = node->now + random_id() % etcd->backoff_ms;
-    etcd_call_succeeded(etcd);
-    view_adopt(view);
-}
-
-/* Replace our servers with the URLs that a discovery call has returned. */
-static void etcd_handle_urls(struct etcd *etcd, const char *urls) {
-    /* A standalone node returns an empty line. We then keep our old servers. */
-    if (*urls == '\n' || !etcd_set_urls(etcd, slice_of(urls))) {
-        etcd_call_failed(etcd,
-                         "is not in a cluster; start it with -initialCluster");
-        return;
-    }
-    etcd_close_call(etcd);
-}
-
-/* Fail a call with the message in the response's JSON, if there is one, and
- * otherwise with the response's status line. */
-static void etcd_handle_error(struct etcd *etcd, const char *response) {
-    char message[160] = "", problem[200];
-
-    sscanf(response, "%159[^\r]", message);
-    sscanf(text_following(response, "\"message\":\""), "%159[^\"]", message);
-    snprintf(problem, sizeof problem, "returned an error: %s", message);
-    etcd_call_failed(etcd, problem);
-}
-
-/* Handle everything that the server sent before the connection ended. A
- * complete list of URLs ends with a newline, and a complete result with
- * "]}". */
-static void etcd_handle_response(struct etcd *etcd, const char *response) {
-    const char *body = text_following(response, "\r\n\r\n");
-    bool is_ok = strncmp(text_following(response, " "), "200", 3) == 0;
-
-    if (!is_ok && response[0] != '\0')
-        etcd_handle_error(etcd, response);
-    else if (etcd->call == CALL_DISCOVER && strchr(body, '\n') != NULL)
-        etcd_handle_urls(etcd, body);
-    else if (etcd->call != CALL_DISCOVER && strstr(body, "]}") != NULL)
-        etcd_handle_result(etcd, body);
-    else
-        etcd_call_failed(etcd, etcd_unreachable); /* The body is incomplete. */
-}
-
 /* ---- Starting a call. */
 
 /* Send an HTTP request to a server. This abandons any earlier call. */
@@ -6963,6 +6871,105 @@ static void etcd_swap(struct etcd *etcd, struct etcd_server *server,
     etcd_start_call(etcd, CALL_SWAP, server, buf_string(&body));
     buf_free(&text);
     buf_free(&body);
+}
+
+/* ---- Responses. */
+
+/* Rule E5. Return why we cannot use the view that etcd holds, or NULL if we
+ * can. `view` is NULL if etcd holds nothing or something else. */
+static const char *etcd_check_view(struct etcd *etcd, const struct view *view) {
+    struct view *ours = node->view;
+
+    if (etcd->stored_text.len == 0)
+        return etcd_empty;
+    if (view == NULL ||
+        (ours != NULL && !cluster_equals(&view->cluster, &ours->cluster))) {
+        /* Forget the text, so that a forced swap cannot replace it. */
+        etcd->stored_text.len = 0;
+        return "holds the view of another cluster; check the addresses";
+    }
+
+    /* A peer may have sent us a newer view while the call was under way. In
+     * that case etcd is not at fault, and view_adopt() ignores an outdated
+     * view. */
+    if (ours == NULL || ours->number > etcd->call_view_number)
+        return NULL;
+    if (view->number > ours->number ||
+        slice_equals(buf_slice(&view->text), buf_string(&ours->text)))
+        return NULL;
+    return "has an older view than this node" ETCD_RECOVERY_ADVICE;
+}
+
+/* Adopt the view in the result of a transaction, if it is usable. */
+static void etcd_handle_result(struct etcd *etcd, const char *json) {
+    etcd->stored_text.len = 0;
+    base64_decode(&etcd->stored_text, text_following(json, "\"value\":\""));
+
+    struct view *view = view_parse(buf_slice(&etcd->stored_text));
+    const char *problem = etcd_check_view(etcd, view);
+    if (problem != NULL) {
+        etcd_call_failed(etcd, problem);
+        view_free(view);
+        return;
+    }
+
+    /* Only one of the swaps against a view can succeed. If dozens of nodes all
+     * tried again at once, they would overload etcd. So a node that has lost
+     * waits for a random time, which grows as long as it keeps losing. */
+    bool has_lost =
+        etcd->call == CALL_SWAP && strstr(json, "succeeded") == NULL;
+    etcd->backoff_ms = has_lost ? min(3 * etcd->backoff_ms + ETCD_RETRY_MS,
+                                      ETCD_BACKOFF_MAX_MS)
+                                : 1;
+    etcd->retry_at = node->now + random_id() % etcd->backoff_ms;
+    etcd_call_succeeded(etcd);
+    view_adopt(view);
+}
+
+/* Handle the URLs that a discovery call has returned. If we have no other
+ * source, they become our servers. If our view names the servers, we keep
+ * those, because the node in -join may belong to another cluster by now. We
+ * then just poll the first URL, in case that etcd has a newer view for us. */
+static void etcd_handle_urls(struct etcd *etcd, const char *urls) {
+    if (!url_parse(urls, &etcd->discovered.endpoint)) {
+        etcd_call_failed(etcd,
+                         "is not in a cluster; start it with -initialCluster");
+    } else if (etcd->generation == 0) {
+        etcd_set_urls(etcd, slice_of(urls));
+        etcd_close_call(etcd);
+    } else {
+        etcd->retry_at =
+            node->now + ETCD_TIMEOUT_MS; /* No swap may interrupt. */
+        etcd_start_call(etcd, CALL_POLL, &etcd->discovered, ETCD_POLL);
+    }
+}
+
+/* Fail a call with the message in the response's JSON, if there is one, and
+ * otherwise with the response's status line. */
+static void etcd_handle_error(struct etcd *etcd, const char *response) {
+    char message[160] = "", problem[200];
+
+    sscanf(response, "%159[^\r]", message);
+    sscanf(text_following(response, "\"message\":\""), "%159[^\"]", message);
+    snprintf(problem, sizeof problem, "returned an error: %s", message);
+    etcd_call_failed(etcd, problem);
+}
+
+/* Handle everything that the server sent before the connection ended. A
+ * complete list of URLs ends with a newline, and a complete result with
+ * "]}". */
+static void etcd_handle_response(struct etcd *etcd, const char *response) {
+    const char *body = text_following(response, "\r\n\r\n");
+    bool is_ok = strncmp(text_following(response, " "), "200", 3) == 0;
+
+    if (!is_ok && response[0] != '\0')
+        etcd_handle_error(etcd, response);
+    else if (etcd->call == CALL_DISCOVER && strchr(body, '\n') != NULL)
+        etcd_handle_urls(etcd, body);
+    else if (etcd->call != CALL_DISCOVER && strstr(body, "]}") != NULL)
+        etcd_handle_result(etcd, body);
+    else
+        etcd_call_failed(etcd, etcd_unreachable); /* The body is incomplete. */
 }
 
 /* -------------------------------------------------------------- etcd sidecar
@@ -7702,7 +7709,7 @@ static bool etcd_propose(struct etcd *etcd, struct view *next) {
  * know no etcd server. Until we have joined, we also ask again if the servers
  * stop responding, because etcd may have moved in the meantime. */
 static bool etcd_needs_discovery(const struct etcd *etcd) {
-    if (node->flags.join == NULL || node->sidecar.server != NULL)
+    if (node->flags.join == NULL)
         return false;
     if (etcd->server_count == 0)
         return true;
