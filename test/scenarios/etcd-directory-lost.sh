@@ -29,6 +29,15 @@ lost=$(echo "$dir"/n1/etcd-*)
 rm -r "$lost"
 expect_new_etcd 1 "$lost"
 
+# An operator may stop the next node as soon as this one is ready.
+kill_node 1
+lost=$(echo "$dir"/n1/etcd-*)
+rm -r "$lost"
+restart_node 1
+wait_until_ready 1
+has_new_directory 1 "$lost" >/dev/null 2>&1 || fail "n1 is ready without etcd"
+wait_until_settled
+
 kill_node 2
 corrupt=$(echo "$dir"/n2/etcd-*)
 for file in "$corrupt"/member/wal/*.wal; do

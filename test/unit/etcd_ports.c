@@ -117,6 +117,36 @@ static void test_replacement_inherits_the_port(void **state) {
     assert_int_equal(join_at_address_of_dead_member("old"), occupied_port);
 }
 
+/* Join an empty view, and return our etcd port. */
+static unsigned join_with_peer_port(unsigned peer_port) {
+    node->self = (struct member){.directory_id = 99, .peer_port = peer_port};
+    node->sidecar.pid = getpid(); /* This skips the check with bind(). */
+    return propose_own_entry(0)->etcd_port;
+}
+
+/* Nodes of different clusters cannot see each other's ports in their views. */
+static void test_default_port_follows_the_peer_port(void **state) {
+    (void)state;
+    assert_int_equal(join_with_peer_port(9000), 2379);
+    assert_int_equal(join_with_peer_port(9001), 2381);
+}
+
+/* Otherwise a later seal could make this node the only etcd member. */
+static void test_member_without_the_etcd_program_leaves_etcd(void **state) {
+    struct member *self = add_member(OUR_SLOT, "a", occupied_port);
+
+    (void)state;
+    self->runs_etcd = true;
+    node->self = *self;
+    node->peers[OUR_SLOT].has_exited = true;
+    node->sidecar.can_run = false;
+
+    const struct member *entry = propose_own_entry(OUR_SLOT);
+    assert_false(entry->runs_etcd);
+    assert_int_equal(entry->etcd_port, 0);
+    assert_true(view_is_seal(&node->planner.proposal));
+}
+
 #define NODE_TEST(test) \
     cmocka_unit_test_setup_teardown(test, set_up_node, tear_down_node)
 
@@ -125,6 +155,8 @@ int main(void) {
         NODE_TEST(test_restarted_member_avoids_a_newcomers_port),
         NODE_TEST(test_new_name_at_an_old_address_gets_another_port),
         NODE_TEST(test_replacement_inherits_the_port),
+        NODE_TEST(test_default_port_follows_the_peer_port),
+        NODE_TEST(test_member_without_the_etcd_program_leaves_etcd),
     };
 
     return cmocka_run_group_tests(tests, NULL, NULL);
