@@ -7074,12 +7074,8 @@ static void sidecar_prepare(struct sidecar *sidecar) {
         sidecar->server != NULL && node->identity != IDENTITY_JOINED;
 
     /* etcd needs a numeric address to listen on. We use the -listen address if
-     * -listen, -host and our etcd URL all agree. Otherwise etcd listens on
-     * every interface. */
-    bool has_own_host =
-        sidecar->server == NULL ||
-        strcmp(sidecar->server->endpoint.host, node->self.host) == 0;
-    if (has_own_host && strcmp(node->flags.listen, node->flags.host) == 0)
+     * it is the same as -host. Otherwise etcd listens on every interface. */
+    if (strcmp(node->flags.listen, node->flags.host) == 0)
         getnameinfo((struct sockaddr *)&endpoint.address, endpoint.address_len,
                     address, sizeof address, NULL, 0, NI_NUMERICHOST);
     host_format(sidecar->bind_host, address);
@@ -7110,10 +7106,13 @@ static void sidecar_start(struct sidecar *sidecar) {
     sidecar->lifeline_fd = lifeline[1];
     fcntl(sidecar->lifeline_fd, F_SETFD, FD_CLOEXEC);
 
+    /* In generation 0, our URL in -initialCluster may name another
+     * interface. */
+    const struct endpoint *own = &sidecar->server->endpoint;
+    bool is_own_host = strcmp(own->host, node->self.host) == 0;
     buf_printf(&words, "member%td %s %s %s %u ",
-               sidecar->server - etcd->servers, sidecar->directory,
-               sidecar->server->endpoint.host, sidecar->bind_host,
-               sidecar->server->endpoint.port);
+               sidecar->server - etcd->servers, sidecar->directory, own->host,
+               is_own_host ? sidecar->bind_host : "0.0.0.0", own->port);
     for (unsigned i = 0; i < etcd->server_count; i++) {
         const struct endpoint *endpoint = &etcd->servers[i].endpoint;
 

@@ -1,8 +1,7 @@
-/*
- * Two etcd members on one host must never get the same port. etcd refuses to
- * start if two of its members have the same URL, and the view would then be
- * frozen. Which node proposes a seal is a matter of milliseconds, so these tests
- * choose the order of events by calling the server's functions.
+/* The etcd port that a node puts into the view. Two etcd members on one host
+ * must never get the same port, because etcd would refuse to start and the view
+ * would be frozen. Which node proposes a seal is a matter of milliseconds, so
+ * these tests choose the order of events by calling the server's functions.
  */
 #define main estoraje_main
 #include "../../estoraje.c"
