@@ -101,8 +101,8 @@
 #define PEER_PROTOCOL   2
 #define DISK_FORMAT     3
 
-/* The previous format of the directory, whose logs already had today's format.
- * We upgrade such a directory when we open it; see directory_open(). */
+/* The previous format of the directory. Its log files need no conversion, and
+ * directory_open() upgrades the rest. */
 #define OLD_DISK_FORMAT 2
 
 #define KIB ((size_t)1 << 10)
@@ -156,11 +156,14 @@
  *   slot         A node's index in the view. It serves as the node's id.
  *   incarnation  A random number that identifies one run of a node's process.
  *   rank         A replica's index in its replica set. Rank 0 is the leader.
+ *   learner      A node that receives a log but is not one of its replicas yet.
  *   epoch        A period during which a partition keeps the same replica set.
  *   version      A record's position in its log, like Raft's (term, index). The
  *                high 32 bits are the epoch and the low 32 bits are a counter.
+ *   sidecar      An etcd process that a node runs as its child.
+ *   generation   One etcd cluster. A new one starts whenever etcd has to move.
  *
- * Each log has several notable versions:
+ * Each partition tracks several versions:
  *
  *   last_version         Its newest record.
  *   synced_version       Records up to here are on this node's disk.
@@ -315,7 +318,7 @@ struct progress {
     uint64_t next_offset;      /* The next record to stream, in our file. */
     uint64_t match_version;    /* It has acknowledged everything up to here. */
     uint64_t synced_version;   /* It has synced everything up to here. */
-    bool is_caught_up;         /* Once set, commits wait for it. */
+    bool is_caught_up;         /* If so, even a learner delays commits. */
 
     /* When the follower last advanced, or last had nothing to acknowledge. It
      * counts as failed ACK_TIMEOUT_MS after this time. */
@@ -369,7 +372,7 @@ struct partition {
 
 /* ---- The view: the cluster's configuration, which is stored in etcd. */
 
-/* A member only ever moves down this list. */
+/* A member's status only advances, in this order. */
 enum member_status {
     MEMBER_JOINING, /* It is still receiving its partitions. */
     MEMBER_READY,
@@ -785,7 +788,7 @@ enum etcd_call {
 };
 
 /* Our client for etcd, which makes one call at a time. */
-struct etcd {
+struct etcd_client {
     uint64_t generation; /* The generation that `servers` belong to. */
     struct etcd_server servers[NODES_MAX];
     unsigned server_count;
@@ -822,8 +825,8 @@ struct sidecar {
     pid_t pid;                  /* 0 unless the process is running. */
     int lifeline_fd;            /* Closing this pipe kills the process. */
     uint64_t last_active_at;    /* When it last ran or failed to start. */
-    unsigned start_count;       /* Attempts to start it in this generation. */
-    unsigned start_limit; /* After this many, we ask for a new generation. */
+    unsigned attempt_count;     /* Attempts to start it in this generation. */
+    unsigned attempt_limit; /* After this many, we ask for a new generation. */
 };
 
 /* Jobs travel as pointers through two pipes. Whichever thread has read the
@@ -905,7 +908,7 @@ struct node {
 
     struct compaction compaction;
     struct planner planner;
-    struct etcd etcd;
+    struct etcd_client etcd;
     struct sidecar sidecar;
     struct workers workers;
     struct request_queue requests;
@@ -1411,8 +1414,8 @@ static const struct {
               "cluster on which etcd is installed"},
 };
 
-/* Write the message for an error. `detail` is the node name or the limit that
- * the message mentions, if it mentions one. */
+/* Write the message for an error. `detail` replaces the message's %s, if it has
+ * one. */
 static void error_format(char message[MESSAGE_TEXT_MAX], enum error error,
                          const char *detail) {
     snprintf(message, MESSAGE_TEXT_MAX, error_table[error].format, detail);
@@ -1433,6 +1436,7 @@ static void error_format(char message[MESSAGE_TEXT_MAX], enum error error,
  *       16     8  partition id
  *       24     8  compaction horizon
  *       32     8  synced version
+ *       40    16  unused
  *       56     8  checksum of the preceding bytes
  *
  * The records follow in the order of their versions. Replication sends them
@@ -1451,9 +1455,9 @@ static void error_format(char message[MESSAGE_TEXT_MAX], enum error error,
  * reading its value. The first checksum is seeded with the cluster id, so that
  * a record from another cluster is never mistaken for one of ours.
  *
- * Every partition has a file on every node, so a missing file is always an
- * error. The header is written together with the first record. Until then, the
- * file looks like this:
+ * Every partition has a file on every node, so a missing file is an error once
+ * the node has started successfully. The header is written together with the
+ * first record. Until then, the file looks like this:
  *
  *   In a cluster   It is empty, so that discarding a log needs no disk space.
  *   Standalone     It contains just LOG_MAGIC. A file that has been emptied by
@@ -2008,8 +2012,8 @@ static int log_write_header(struct log *log) {
                         0);
 }
 
-/* Return what the file of an empty log contains. We check the identity too,
- * because -salvage opens a cluster's directory without etcd. */
+/* Return what the file of an empty log contains. -salvage runs without cluster
+ * flags and so looks standalone, which is why we check the identity too. */
 static struct slice empty_log_contents(void) {
     bool needs_magic =
         node_is_standalone() && node->identity != IDENTITY_JOINED;
@@ -2620,8 +2624,8 @@ static bool recovery_scan(struct log *log, uint64_t deadline) {
     scan.version = log->last_version;
     scan.end = file_length(log->fd);
     while (now_ms() < deadline) {
-        /* A synced value cannot be torn, so we verify the value only when a
-         * client reads it. That keeps startup fast. */
+        /* A synced value cannot be torn, so we verify it only when it is next
+         * read. That keeps startup fast. */
         bool is_synced = log->last_version < log->synced_version;
 
         if (!scan_next(&scan, is_synced ? PREFIX_ONLY : WHOLE_RECORD,
@@ -3339,8 +3343,8 @@ static void conns_set_limit(void) {
  *        0     4  length of the body
  *        4     1  enum message_type
  *        5     1  PEER_PROTOCOL
- *        6     2  partition id
- *        8     8  epoch, or request id
+ *        6     2  partition id or link kind
+ *        8     8  epoch, view number or request id
  *       16    24  three arguments, which struct message names for each type
  */
 
@@ -3370,8 +3374,8 @@ enum message_type {
     MESSAGE_RESULT   /* The body is a record, a list of keys or an error. */
 };
 
-/* To build a message, initialize only its type, and then assign the arguments.
- * An initializer for one member of the union might not zero the rest of it. */
+/* Assign the three arguments after the initializer, never in it. An initializer
+ * for one member of their union might not zero the rest of that union. */
 struct message {
     enum message_type type;
     unsigned protocol; /* Set only in a message that was received. */
@@ -3713,7 +3717,7 @@ static bool replica_set_parse(const char *line, struct replica_set *set) {
 }
 
 /* Return the start of the next line, or NULL if `line` is the last one. */
-static const char *next_line(const char *line) {
+static const char *text_next_line(const char *line) {
     const char *end = strchr(line, '\n');
 
     return end != NULL && end[1] != '\0' ? end + 1 : NULL;
@@ -3728,7 +3732,8 @@ static bool view_parse_string(const char *text, struct view *view) {
         return false;
     if (sscanf(text, "%" SCNu64, &view->number) != 1)
         return false;
-    for (const char *line = next_line(text); line; line = next_line(line)) {
+    for (const char *line = text_next_line(text); line;
+         line = text_next_line(line)) {
         bool is_valid = false;
 
         if (line[0] == 'g')
@@ -3764,8 +3769,8 @@ static struct view *view_parse(struct slice text) {
 
 /* ---------------------------------------------------------------- Saved state
  *
- * Besides the logs, a node keeps three small text files. The last line of each
- * is a checksum.
+ * Besides the logs, a node in a cluster keeps three small text files. The last
+ * line of each is a checksum.
  *
  *   node          Our identity: the cluster that the directory belongs to, and
  *                 its directory id. The logs are useless without this file.
@@ -3779,10 +3784,11 @@ static struct view *view_parse(struct slice text) {
  *
  * It is safe to restart from an outdated view. We are a new incarnation, so no
  * view lists us yet, and we serve no partition until etcd has accepted a view
- * that does. The saved view only tells us where to find etcd and our peers, and
- * lets us notice if etcd has lost its data.
+ * that does. The saved view tells us where to find etcd and our peers, and lets
+ * us notice if etcd has lost its data. It is also the copy from which a new
+ * etcd is started.
  *
- * A node that joins a cluster writes its files in this order:
+ * A node that joins an existing cluster writes its files in this order:
  *
  *   1. An empty file for every log.
  *   2. "node", with the state "new", before it proposes a view.
@@ -3823,8 +3829,8 @@ static bool state_file_read(const char *name, struct buf *text) {
     file_read(name, text);
 
     const char *start = buf_string(text), *last_line = start;
-    while (next_line(last_line) != NULL)
-        last_line = next_line(last_line);
+    while (text_next_line(last_line) != NULL)
+        last_line = text_next_line(last_line);
     size_t len = (size_t)(last_line - start);
     if (strtoull(last_line, NULL, 16) != checksum(start, len, 0))
         return false;
@@ -3873,8 +3879,8 @@ static void view_save(const struct view *old) {
     if (node->sidecar.awaits_space)
         return;
 
-    /* We sync only the views that a restart depends on. We then sync both
-     * files, so that "view" is never the older one. */
+    /* We sync only the views that a restart depends on. When we do sync, we
+     * write both files, so that "view" is never older than "view.synced". */
     bool must_sync =
         is_new_generation || old == NULL || node->identity != IDENTITY_JOINED;
     view_write_file("view", must_sync ? SYNCED : UNSYNCED);
@@ -3916,8 +3922,8 @@ static void log_create_file(const char *name) {
     close(fd);
 }
 
-/* Create all missing logs. They must be durable before the identity is saved,
- * because from then on a missing log is an error. */
+/* Create all missing logs. They must be durable before the identity becomes
+ * joined or standalone, because from then on a missing log is an error. */
 static void logs_create_files(void) {
     for (unsigned i = 0; i < node->partition_count; i++)
         log_create_file(node->partitions[i].log.name);
@@ -3965,8 +3971,9 @@ static void logs_create_files(void) {
 #define HEARTBEAT_MS    200
 #define PEER_TIMEOUT_MS 1000
 
-/* A longer gap between two replies counts as a stall, and earns a penalty. A
- * peer is on probation while its penalty is above the threshold. */
+/* A gap of more than STALL_MS between two replies counts as a stall, and earns
+ * a penalty. A peer is on probation while its penalty is above the
+ * threshold. */
 #define STALL_MS               600
 #define PENALTY_MAX_MS         (9 * PENALTY_STEP_MS)
 #define PROBATION_THRESHOLD_MS (3 * PENALTY_STEP_MS)
@@ -4113,7 +4120,8 @@ static void peer_announce_health(unsigned slot) {
  *
  * Every heartbeat reply includes a short report on the sender. A leader uses it
  * to reject writes that a replica has no space for, and to avoid transferring
- * leadership to a node that declines it. The rest is for operators. */
+ * leadership to a node that declines it. An overdue sync marks the sender as
+ * slow. The rest is for operators. */
 
 /* Store the latest report of a peer or of this node, and log any change in the
  * state of that node's disk. */
@@ -4461,8 +4469,9 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  * A log is verified when we know that it has every committed record. There are
  * two ways to know. Either the node has been a replica in an active epoch, or
  * it is the leader and every replica has reported a last version that is no
- * higher than its own. No record can be committed without that replica, so its
- * log stays verified until the node discards it, restarts or is evicted.
+ * higher than its own. From then on, no record can be committed without this
+ * node, so its log stays verified until the node discards it, restarts or is
+ * evicted.
  *
  *   1. An epoch becomes active only when all of its replicas have copied the
  *      most up-to-date log among them. Any other log might lack committed
@@ -4549,9 +4558,10 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *      all replicas' logs (rule 1). The most up-to-date log wins. It is at
  *      least as up to date as K's, so it ends at R or at a later record.
  *   5. Consider the leader that wrote the winning log's last record. If it also
- *      wrote R, it had R. Otherwise it led a later active epoch. That epoch had
- *      R, either by induction, or because it came before R's commit and would
- *      have truncated R if it had lacked it.
+ *      wrote R, it had R. Otherwise it led a later active epoch. If R was
+ *      committed before that epoch, the induction applies. If not, the epoch
+ *      had R anyway, because activating without R would have removed R from
+ *      every replica.
  *   6. Logs are copied from the leader without gaps, so the winning log has R
  *      too. A half-finished copy of a compacted log does have gaps, but it
  *      counts as empty and cannot win.
@@ -4572,9 +4582,10 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *   3. The view that ends E promotes fewer learners than a quorum (rule 9), and
  *      a replica set keeps a quorum (rule 6). So until there is another
  *      promotion, every replica set contains an old replica.
- *   4. Another promotion needs a leader that accepts learners, and there is
- *      none. An old replica has not joined its epoch. A new replica cannot
- *      verify its log, because an old replica sends FETCH only after joining.
+ *   4. Another promotion needs a leader that accepts learners, but no leader
+ *      can. If the leader is an old replica, it has not joined the new epoch.
+ *      If it is a new replica, it cannot verify its log, because old replicas
+ *      send FETCH only after joining.
  *   5. An epoch becomes active only when all of its replicas have joined it. So
  *      no epoch after E is active, and no write has been committed in one.
  *
@@ -4599,7 +4610,7 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *     a quorum is healthy, so its partition stays unavailable. An operator can
  *     override the quorum with ?force, at the risk of losing data.
  *   - Decommissioning can shrink a cluster to less than a quorum. The remaining
- *     nodes then have all the data, but none of them may fail.
+ *     nodes then have all the data, but cannot tolerate a failure.
  *   - The arguments above assume that each view has one successor. The chapter
  *     "etcd" explains why that holds, and how an operator can override it.
  */
@@ -5166,7 +5177,7 @@ static bool leader_can_accept_fetch(const struct partition *partition,
     if (progress == NULL)
         return partition->leader.follower_count < FOLLOWERS_MAX;
 
-    /* Rule 5. A follower that asks for records that it has already acknowledged
+    /* Rule 5. If a follower asks again for records that it has acknowledged, it
      * is about to discard a broken log. We do not allow that once the follower
      * has caught up, because we may already have proposed a view that promotes
      * it. */
@@ -5551,11 +5562,11 @@ static void partition_forget_link(struct partition *partition,
  * without a record is absent anyway. The log therefore loses its history up to
  * the horizon, and a follower that needs that history gets a full resync (rule
  * 7). A full resync is dangerous, because the follower starts by discarding its
- * log. So the leader does not compact while a follower is behind, and step 4
- * waits for the other replicas to sync. Without that wait, a power failure
- * could put all of them behind our horizon and leave our log as the only copy.
- * These precautions give way if they would let a disk fill up; see
- * partition_can_compact() and leader_durable_version().
+ * log. So the leader does not compact while it is sending a backlog to a
+ * follower, and step 4 waits for the other replicas to sync. Without that wait,
+ * a power failure could put all of them behind our horizon and leave our log as
+ * the only copy. These precautions give way if they would let a disk fill up;
+ * see partition_can_compact() and leader_durable_version().
  */
 
 #define COMPACT_EAGER_MIN_BYTES (4 * KIB) /* For an idle log or a full disk. */
@@ -5827,10 +5838,10 @@ static void compaction_step(struct compaction *compaction, int max_records) {
 /* ------------------------------------------------------------- View summaries
  *
  * Whenever we adopt a view, we log one line that says what has changed. A
- * single event usually affects hundreds of partitions, so the line gives only
- * the net change in their number. A view does not record why a replica was
- * evicted, so the reason is based on this node's own verdict on that replica's
- * health.
+ * single event usually affects hundreds of partitions, so the line says only
+ * how many partitions each node has gained or lost. A view does not record why
+ * a replica was evicted, so the reason is based on this node's own verdict on
+ * that replica's health.
  */
 
 static const char *const eviction_reasons[] = {
@@ -5907,15 +5918,16 @@ static void view_announce_changes(const struct view *old) {
  * other replica may only evict itself. An evicted node comes back as a learner.
  * Every change begins a new epoch.
  *
- * For example, the ring assigns a partition to A, B and C. Each line is a view:
+ * For example, the ring assigns a partition to A, B and C, and etcd runs on
+ * other nodes. Each line is a view:
  *
  *   A B C   All replicas are healthy.
  *   A B     C has crashed. A evicts it, since two of three are a quorum.
  *   B A     A has crashed too. B takes over, but cannot evict A without losing
  *           the quorum, so the partition is unavailable.
  *   B A     A has restarted, which begins a new epoch. Requests are served.
- *   B A C   C has returned and caught up as a learner, and B promotes it.
- *   A B C   Half a second later, B restores the ring's order.
+ *   A B     Half a second later, B restores the ring's order.
+ *   A B C   C has returned and caught up as a learner, and A promotes it.
  *
  * Adding or decommissioning a node needs no further mechanism. It changes the
  * members and thus the ring's assignment. Newly assigned nodes become learners,
@@ -5970,7 +5982,7 @@ static bool plan_promotions(const struct partition *partition,
                             struct replica_set *next) {
     bool has_caught_up_learner = false;
 
-    /* Rule 9: promote less than a quorum. */
+    /* Rule 9: promote fewer learners than a quorum. */
     unsigned max_count = next->count + cluster_quorum() - 1;
 
     for (unsigned i = 0; i < partition->leader.follower_count; i++) {
@@ -6139,8 +6151,8 @@ static void plan_replica_set(struct partition *partition,
         plan_forced_takeover(partition, next);
         return;
     }
-    /* We plan nothing until these leases have expired, since we could not join
-     * the new epoch before then. */
+    /* We plan nothing until the leases that we no longer track have expired
+     * (rule 8), since we could not join the new epoch before then. */
     if (node->now < node->untracked_leases_until)
         return;
 
@@ -6203,7 +6215,7 @@ static bool member_can_be_replaced(unsigned slot) {
     bool has_our_address = strcmp(member->host, node->self.host) == 0 &&
                            member->peer_port == node->self.peer_port;
 
-    /* If we are listening at its address, it cannot be about to return. */
+    /* If we are listening at its address, it cannot be restarting there. */
     bool may_be_restarting =
         !has_our_address &&
         node->runtime <= node->peers[slot].last_heard_runtime + NAME_HOLD_MS;
@@ -6514,8 +6526,8 @@ static void membership_save(const struct view *old) {
     if (node->identity != state)
         identity_save(state);
 
-    /* A standalone node never reads this file, but its presence shows that the
-     * file "node" must exist too. */
+    /* A standalone node never reads this file. We write it so that
+     * identity_load() can tell a lost file "node" from a new directory. */
     if (state == IDENTITY_STANDALONE)
         view_write_file("view", UNSYNCED);
 }
@@ -6575,7 +6587,8 @@ static void view_adopt_proposal(const struct view *proposal) {
  *
  * etcd ensures that each view has at most one successor. Without it, two nodes
  * that cannot reach each other could evict one another and both accept writes.
- * While etcd is down, requests are served as usual, but the view cannot change.
+ * While etcd is down, the view cannot change, but requests are served as long
+ * as no replica fails.
  *
  * The view is stored under one key. We make one call at a time, and there are
  * three kinds of call:
@@ -6631,7 +6644,7 @@ static void view_adopt_proposal(const struct view *proposal) {
 #define ETCD_RECOVERY_ADVICE \
     "; if this persists, see \"Recovering etcd\" in the README"
 
-/* etcd_call_failed() recognizes these two problems by their addresses. */
+/* etcd_fail_call() compares these two strings by pointer. */
 static const char etcd_unreachable[] = "is unreachable or is not responding";
 static const char etcd_empty[] = "has no view yet" ETCD_RECOVERY_ADVICE;
 
@@ -6705,7 +6718,7 @@ static bool url_parse(const char *url, struct endpoint *endpoint) {
 }
 
 /* Add a server to the list, and return it for the caller to fill in. */
-static struct etcd_server *etcd_add_server(struct etcd *etcd) {
+static struct etcd_server *etcd_add_server(struct etcd_client *etcd) {
     struct etcd_server *server = &etcd->servers[etcd->server_count++];
 
     *server = (struct etcd_server){.grace_end_runtime =
@@ -6715,7 +6728,8 @@ static struct etcd_server *etcd_add_server(struct etcd *etcd) {
 
 /* Add the server at the start of `url`, which must point into a NUL-terminated
  * string. Return NULL if the URL is malformed or the list is full. */
-static struct etcd_server *etcd_add_url(struct etcd *etcd, struct slice url) {
+static struct etcd_server *etcd_add_url(struct etcd_client *etcd,
+                                        struct slice url) {
     if (etcd->server_count == NODES_MAX)
         return NULL;
     struct etcd_server *server = etcd_add_server(etcd);
@@ -6723,7 +6737,7 @@ static struct etcd_server *etcd_add_url(struct etcd *etcd, struct slice url) {
 }
 
 /* Replace the servers with a list of URLs. Return false if it is malformed. */
-static bool etcd_set_urls(struct etcd *etcd, struct slice list) {
+static bool etcd_set_urls(struct etcd_client *etcd, struct slice list) {
     struct slice url;
 
     etcd->server_count = 0;
@@ -6738,7 +6752,7 @@ static bool etcd_server_works(const struct etcd_server *server) {
 }
 
 /* Return the servers in turn. */
-static struct etcd_server *etcd_next_server(struct etcd *etcd) {
+static struct etcd_server *etcd_next_server(struct etcd_client *etcd) {
     return &etcd->servers[etcd->next_server++ % etcd->server_count];
 }
 
@@ -6746,7 +6760,7 @@ static struct etcd_server *etcd_next_server(struct etcd *etcd) {
  * cannot cut it off from us. Otherwise we take the next server that works. If
  * none works, the cursor goes once around and one step further, so that each
  * call tries a different server. */
-static struct etcd_server *etcd_best_server(struct etcd *etcd) {
+static struct etcd_server *etcd_best_server(struct etcd_client *etcd) {
     struct etcd_server *server = node->sidecar.server;
 
     if (server == NULL || !etcd_server_works(server))
@@ -6761,7 +6775,7 @@ static struct etcd_server *etcd_best_server(struct etcd *etcd) {
 
 /* Close the current call, if there is one. If it is a swap, it may still take
  * effect, and a later call will tell us. */
-static void etcd_close_call(struct etcd *etcd) {
+static void etcd_close_call(struct etcd_client *etcd) {
     if (etcd->conn != NULL)
         conn_close(etcd->conn);
     etcd->conn = NULL;
@@ -6769,7 +6783,7 @@ static void etcd_close_call(struct etcd *etcd) {
 }
 
 /* End a call that has failed, and report the problem if it is new. */
-static void etcd_call_failed(struct etcd *etcd, const char *problem) {
+static void etcd_fail_call(struct etcd_client *etcd, const char *problem) {
     struct etcd_server *server = etcd->server;
 
     snprintf(etcd->problem, DETAIL_TEXT_MAX, "%s at %.100s:%u %s",
@@ -6797,7 +6811,7 @@ static void etcd_call_failed(struct etcd *etcd, const char *problem) {
 }
 
 /* End a call that has returned a usable view. */
-static void etcd_call_succeeded(struct etcd *etcd) {
+static void etcd_complete_call(struct etcd_client *etcd) {
     struct etcd_server *server = etcd->server;
 
     if (etcd->is_down || !etcd_server_works(server))
@@ -6817,7 +6831,7 @@ static void etcd_call_succeeded(struct etcd *etcd) {
 /* ---- Starting a call. */
 
 /* Send an HTTP request to a server. This abandons any earlier call. */
-static void etcd_start_call(struct etcd *etcd, enum etcd_call call,
+static void etcd_start_call(struct etcd_client *etcd, enum etcd_call call,
                             struct etcd_server *server, const char *body) {
     etcd_close_call(etcd);
     etcd->call = call;
@@ -6826,10 +6840,10 @@ static void etcd_start_call(struct etcd *etcd, enum etcd_call call,
     etcd->call_view_number = node->view != NULL ? node->view->number : 0;
     etcd->conn = endpoint_connect(&server->endpoint, CONN_ETCD, NO_SLOT);
     if (etcd->conn == NULL) {
-        /* A DNS lookup may be under way. We must fail now, because failing
-         * clears the address. A later failure would discard the lookup's
-         * result. */
-        etcd_call_failed(etcd, etcd_unreachable);
+        /* We fail now instead of at the next tick. Failing clears the cached
+         * address, which by then could be the result of a pending DNS
+         * lookup. */
+        etcd_fail_call(etcd, etcd_unreachable);
         return;
     }
     buf_printf(&etcd->conn->out, "%s HTTP/1.0\r\nContent-Length: %zu\r\n\r\n%s",
@@ -6855,7 +6869,7 @@ static void etcd_start_call(struct etcd *etcd, enum etcd_call call,
 
 /* Rule E1. Try to store planner.proposal, on condition that the key holds the
  * text `expected`. If `expected` is empty, the key must be absent. */
-static void etcd_swap(struct etcd *etcd, struct etcd_server *server,
+static void etcd_swap(struct etcd_client *etcd, struct etcd_server *server,
                       struct slice expected) {
     struct buf text = {0}, body = {0};
 
@@ -6877,7 +6891,8 @@ static void etcd_swap(struct etcd *etcd, struct etcd_server *server,
 
 /* Rule E5. Return why we cannot use the view that etcd holds, or NULL if we
  * can. `view` is NULL if etcd holds nothing or something else. */
-static const char *etcd_check_view(struct etcd *etcd, const struct view *view) {
+static const char *etcd_check_view(struct etcd_client *etcd,
+                                   const struct view *view) {
     struct view *ours = node->view;
 
     if (etcd->stored_text.len == 0)
@@ -6901,14 +6916,14 @@ static const char *etcd_check_view(struct etcd *etcd, const struct view *view) {
 }
 
 /* Adopt the view in the result of a transaction, if it is usable. */
-static void etcd_handle_result(struct etcd *etcd, const char *json) {
+static void etcd_handle_result(struct etcd_client *etcd, const char *json) {
     etcd->stored_text.len = 0;
     base64_decode(&etcd->stored_text, text_following(json, "\"value\":\""));
 
     struct view *view = view_parse(buf_slice(&etcd->stored_text));
     const char *problem = etcd_check_view(etcd, view);
     if (problem != NULL) {
-        etcd_call_failed(etcd, problem);
+        etcd_fail_call(etcd, problem);
         view_free(view);
         return;
     }
@@ -6922,7 +6937,7 @@ static void etcd_handle_result(struct etcd *etcd, const char *json) {
                                       ETCD_BACKOFF_MAX_MS)
                                 : 1;
     etcd->retry_at = node->now + random_id() % etcd->backoff_ms;
-    etcd_call_succeeded(etcd);
+    etcd_complete_call(etcd);
     view_adopt(view);
 }
 
@@ -6930,35 +6945,36 @@ static void etcd_handle_result(struct etcd *etcd, const char *json) {
  * source, they become our servers. If our view names the servers, we keep
  * those, because the node in -join may belong to another cluster by now. We
  * then just poll the first URL, in case that etcd has a newer view for us. */
-static void etcd_handle_urls(struct etcd *etcd, const char *urls) {
+static void etcd_handle_urls(struct etcd_client *etcd, const char *urls) {
     if (!url_parse(urls, &etcd->discovered.endpoint)) {
-        etcd_call_failed(etcd,
-                         "is not in a cluster; start it with -initialCluster");
+        etcd_fail_call(etcd,
+                       "is not in a cluster; start it with -initialCluster");
     } else if (etcd->generation == 0) {
         etcd_set_urls(etcd, slice_of(urls));
         etcd_close_call(etcd);
     } else {
-        etcd->retry_at =
-            node->now + ETCD_TIMEOUT_MS; /* No swap may interrupt. */
+        /* Keep swaps from interrupting this poll. */
+        etcd->retry_at = node->now + ETCD_TIMEOUT_MS;
         etcd_start_call(etcd, CALL_POLL, &etcd->discovered, ETCD_POLL);
     }
 }
 
 /* Fail a call with the message in the response's JSON, if there is one, and
  * otherwise with the response's status line. */
-static void etcd_handle_error(struct etcd *etcd, const char *response) {
+static void etcd_handle_error(struct etcd_client *etcd, const char *response) {
     char message[160] = "", problem[200];
 
     sscanf(response, "%159[^\r]", message);
     sscanf(text_following(response, "\"message\":\""), "%159[^\"]", message);
     snprintf(problem, sizeof problem, "returned an error: %s", message);
-    etcd_call_failed(etcd, problem);
+    etcd_fail_call(etcd, problem);
 }
 
 /* Handle everything that the server sent before the connection ended. A
  * complete list of URLs ends with a newline, and a complete result with
  * "]}". */
-static void etcd_handle_response(struct etcd *etcd, const char *response) {
+static void etcd_handle_response(struct etcd_client *etcd,
+                                 const char *response) {
     const char *body = text_following(response, "\r\n\r\n");
     bool is_ok = strncmp(text_following(response, " "), "200", 3) == 0;
 
@@ -6969,7 +6985,7 @@ static void etcd_handle_response(struct etcd *etcd, const char *response) {
     else if (etcd->call != CALL_DISCOVER && strstr(body, "]}") != NULL)
         etcd_handle_result(etcd, body);
     else
-        etcd_call_failed(etcd, etcd_unreachable); /* The body is incomplete. */
+        etcd_fail_call(etcd, etcd_unreachable); /* The body is incomplete. */
 }
 
 /* -------------------------------------------------------------- etcd sidecar
@@ -6997,18 +7013,18 @@ static void etcd_handle_response(struct etcd *etcd, const char *response) {
  *   ------------------------------   ------------------------------------------
  *   The process is running.          Nothing.
  *   We are not an etcd member.       Nothing.
- *   The process has just exited.     Waits one second for each start so far.
- *   etcd's directory exists.         Starts etcd, and counts a start.
- *   etcd's directory is missing.     Only counts a start (rule E4).
+ *   The process has just exited.     Waits one second per attempt so far.
+ *   etcd's directory exists.         Starts etcd.
+ *   etcd's directory is missing.     Counts a failed attempt (rule E4).
  */
 
 #define ETCD_FIRST_PORT 2379
 
-/* If the sidecar has exited three times in one generation, we ask for a new
- * generation. If that does not help, the next one probably will not either, so
- * from then on we ask only after six starts, which take 15 seconds. */
-#define SIDECAR_START_LIMIT  3
-#define SIDECAR_RAISED_LIMIT 6
+/* After three failed attempts to run the sidecar, we ask for a new generation.
+ * If that does not help, another generation is unlikely to. From then on we ask
+ * only after six attempts, which take 15 seconds. */
+#define SIDECAR_ATTEMPT_LIMIT 3
+#define SIDECAR_RAISED_LIMIT  6
 
 #define SIDECAR_RESTART_MS 1000 /* Multiplied by the start count. */
 
@@ -7064,9 +7080,9 @@ static pid_t shell_start(const char *script, const char *argument,
     return pid;
 }
 
-/* At startup, find out where etcd should listen and whether it is installed. A
- * founder of a new cluster exits if it is not, and otherwise creates the
- * directory for generation 0. */
+/* At startup, find out where etcd should listen and whether it is installed.
+ * The founder of a new cluster exits if etcd is missing. Otherwise it creates
+ * the directory for generation 0. */
 static void sidecar_prepare(struct sidecar *sidecar) {
     struct endpoint endpoint = endpoint_lookup(node->flags.listen, 0);
     char address[INET6_ADDRSTRLEN] = "0.0.0.0";
@@ -7082,7 +7098,7 @@ static void sidecar_prepare(struct sidecar *sidecar) {
 
     signal(SIGCHLD, SIG_DFL); /* Otherwise system() would return no status. */
     sidecar->can_run = system("command -v etcd >/dev/null") == 0;
-    sidecar->start_limit = SIDECAR_START_LIMIT;
+    sidecar->attempt_limit = SIDECAR_ATTEMPT_LIMIT;
     if (is_founding && !sidecar->can_run)
         exit_with(EXIT_FAILURE,
                   "cannot find etcd in PATH; install etcd 3.4 or later, or use "
@@ -7097,7 +7113,7 @@ static void sidecar_prepare(struct sidecar *sidecar) {
 
 /* Start sidecar_script, and pass it the words that describe our etcd member. */
 static void sidecar_start(struct sidecar *sidecar) {
-    const struct etcd *etcd = &node->etcd;
+    const struct etcd_client *etcd = &node->etcd;
     struct buf words = {0};
     int lifeline[2];
 
@@ -7106,8 +7122,8 @@ static void sidecar_start(struct sidecar *sidecar) {
     sidecar->lifeline_fd = lifeline[1];
     fcntl(sidecar->lifeline_fd, F_SETFD, FD_CLOEXEC);
 
-    /* In generation 0, our URL in -initialCluster may name another
-     * interface. */
+    /* In generation 0, our host in -initialCluster may differ from -host. In
+     * that case etcd listens on every interface. */
     const struct endpoint *own = &sidecar->server->endpoint;
     bool is_own_host = strcmp(own->host, node->self.host) == 0;
     buf_printf(&words, "member%td %s %s %s %u ",
@@ -7133,16 +7149,16 @@ static void sidecar_kill(struct sidecar *sidecar) {
     sidecar->lifeline_fd = 0;
 }
 
-/* Return true if this generation's sidecar is running. While start_count is 0,
- * any process still belongs to the previous generation. */
+/* Return true if this generation's sidecar is running. While attempt_count is
+ * 0, any process still belongs to the previous generation. */
 static bool sidecar_is_running(const struct sidecar *sidecar) {
-    return sidecar->pid > 0 && sidecar->start_count > 0;
+    return sidecar->pid > 0 && sidecar->attempt_count > 0;
 }
 
-/* Return true if the sidecar has exited too often in this generation. A new
- * generation may help, unless the disk is full. */
+/* Return true if too many attempts to run the sidecar have failed in this
+ * generation. A new generation may help, unless the disk is full. */
 static bool sidecar_has_failed(const struct sidecar *sidecar) {
-    return sidecar->start_count >= sidecar->start_limit &&
+    return sidecar->attempt_count >= sidecar->attempt_limit &&
            !sidecar_is_running(sidecar) && !disk_is_full();
 }
 
@@ -7156,12 +7172,12 @@ static void sidecar_step(struct sidecar *sidecar) {
     sidecar->pid = 0;
     sidecar_kill(sidecar); /* This ends the watchdog. */
 
-    uint64_t delay_ms = sidecar->start_count * SIDECAR_RESTART_MS;
+    uint64_t delay_ms = sidecar->attempt_count * SIDECAR_RESTART_MS;
     if (sidecar->server == NULL ||
         node->now < sidecar->last_active_at + delay_ms)
         return;
     sidecar->last_active_at = node->now;
-    sidecar->start_count++;
+    sidecar->attempt_count++;
 
     /* If the disk was too full for etcd's directory, try to create it again. */
     if (sidecar->awaits_space)
@@ -7170,14 +7186,14 @@ static void sidecar_step(struct sidecar *sidecar) {
     /* Rule E4. Without its directory, etcd would create a new one and forget
      * its votes. */
     bool has_directory = access(sidecar->directory, F_OK) == 0;
-    if (sidecar->start_count <= sidecar->start_limit)
+    if (sidecar->attempt_count <= sidecar->attempt_limit)
         server_log(
-            has_directory && sidecar->start_count == 1 ? "info" : "warning",
+            has_directory && sidecar->attempt_count == 1 ? "info" : "warning",
             "%s: directory=%s attempt=%u log=%s/etcd.log",
             has_directory ? "starting the etcd sidecar"
                           : "cannot start the etcd sidecar, because its "
                             "directory is missing",
-            sidecar->directory, sidecar->start_count, node->flags.data_path);
+            sidecar->directory, sidecar->attempt_count, node->flags.data_path);
     if (has_directory)
         sidecar_start(sidecar);
 }
@@ -7240,7 +7256,7 @@ static unsigned sidecar_choose_port(void) {
  * Each of these etcd clusters is a generation, and its members never change.
  * The last view that a generation stores is its seal, which names the members
  * of the next generation. A generation takes its number from the seal that
- * created it, so view 21 creates generation 21.
+ * created it. For example, if view 21 is a seal, it creates generation 21.
  *
  * THE PATH OF ONE MOVE
  *
@@ -7252,32 +7268,33 @@ static unsigned sidecar_choose_port(void) {
  *      member creates an empty directory for etcd (etcd_create_directory()).
  *   4. Every node kills its old sidecar, if it has one, and the new etcd
  *      members start new sidecars (etcd_follow_view()).
- *   5. The new etcd members store a copy of the seal in the new etcd
- *      (etcd_propose()). From then on, the view changes as usual.
+ *   5. The new etcd members store the opening view in the new etcd
+ *      (etcd_propose()). That view has the contents of the seal and the next
+ *      number. From then on, the view changes as usual.
  *
  * A move takes about a second. No node can be evicted during that time, but
  * requests are served throughout.
  *
  * Generation 0 is special, because no seal created it. It is either an external
  * etcd, which is never sealed, or the etcd that -initialCluster describes. The
- * nodes in that list, the founders, create the first view. A second later they
- * seal generation 0, and from then on the view says where etcd runs.
+ * nodes in that list are the founders, and one of them creates the first view.
+ * About a second after the last founder has joined, they seal generation 0.
+ * From then on, the view says where etcd runs.
  *
  * RULES
  *
  *   E1. A swap compares the whole text of the view. We cannot use etcd's
  *       revision numbers, because they start again in each generation.
- *   E2. No node ever swaps against a seal. The generation that holds the seal
- *       therefore never changes again.
- *   E3. The first view in a new generation is a copy of the seal, with the next
- *       view number. A node stores it only if the new etcd is still empty, and
- *       only through the node's own sidecar, whose generation the node knows.
+ *   E2. No swap ever has a seal as its expected value. A generation that holds
+ *       a seal therefore never changes again.
+ *   E3. A node stores the opening view only if the new etcd is still empty, and
+ *       only through its own sidecar, whose generation it knows.
  *   E4. A node creates its etcd directory at most once per generation, because
  *       Raft is unsafe if a member forgets its votes. If the directory is lost,
  *       the node proposes a new generation through the remaining etcd members.
  *   E5. A node restarts from the view that it has saved, and adopts only newer
- *       views. If etcd holds an older view or no view, the node treats etcd as
- *       down.
+ *       views. If etcd holds an older view, or is empty although the node has
+ *       no seal to store, the node treats etcd as down.
  *   E6. The first view is created only if nothing suggests that the cluster
  *       already exists.
  *
@@ -7291,18 +7308,18 @@ static unsigned sidecar_choose_port(void) {
  *     21   generation 7    A, B, C        This is the seal. A kills its
  *                                         sidecar, and all three nodes start
  *                                         sidecars for generation 21.
- *     22   generation 21   A, B, C        All three nodes try to store a copy
- *                                         of the seal. One of them succeeds.
+ *     22   generation 21   A, B, C        All three nodes try to store this
+ *                                         opening view. One of them succeeds.
  *     23   generation 21   A, B, C        The view changes as usual again.
  *
  * EXAMPLE: A NODE CRASHES DURING THE MOVE
  *
- * Suppose that A crashes just after it has stored view 21. Nobody has to finish
- * its work or undo it, because the seal says all that remains to be done.
+ * Suppose that A crashes just after it has stored view 21. Nothing has to be
+ * undone, and any node that has the seal can continue the move.
  *
  *   - If B or C has already received the seal, they start generation 21 without
  *     A. Two of three members are a majority, so they can store view 22.
- *   - Otherwise, the only copy of the seal is on A's disk. When A restarts, it
+ *   - Otherwise only A has the seal, and etcd is down until A restarts. A then
  *     finds the seal in its saved view or in generation 7, and the move
  *     continues with step 3.
  *
@@ -7311,18 +7328,19 @@ static unsigned sidecar_choose_port(void) {
  * The proofs in "Replication" assume that the views form a single sequence. A
  * single etcd guarantees that. We show that a series of generations does too.
  *
- *   1. Each generation has its own directories and its own cluster token, so
- *      sidecars of different generations never form a majority together. No
- *      sidecar forgets its votes (E4). Each generation is therefore a correct
- *      etcd cluster, in which at most one swap against a given view succeeds.
- *   2. A generation begins with the view after the previous seal (E3) and ends
- *      with its own seal (E2). Each swap in between increments the view number.
- *      So every view is stored in exactly one generation.
- *   3. Suppose that view V is not a seal. A swap against V succeeds only in the
- *      generation that holds V (E1), and only once.
- *   4. Suppose that V is a seal. No node swaps against V (E2). Several nodes
- *      may try to store its successor in the new generation, but they all store
- *      the same copy of V (E3).
+ *   1. Each generation has its own directories and its own token in etcd's
+ *      flags, so sidecars of different generations never form a majority
+ *      together. No sidecar forgets its votes (E4). Each generation is
+ *      therefore a correct etcd cluster, in which at most one of the swaps that
+ *      expect a given view succeeds.
+ *   2. A generation begins with its opening view (E3) and ends with its own
+ *      seal (E2). Each swap in between increments the view number. So every
+ *      view is stored in exactly one generation.
+ *   3. Suppose that view V is not a seal. A swap that expects V succeeds only
+ *      in the generation that holds V (E1), and only once.
+ *   4. Suppose that V is a seal. No swap expects V (E2). Several nodes may try
+ *      to store the opening view of the new generation, but they all derive the
+ *      same text from V.
  *
  * WHAT IS DELIBERATELY NOT HANDLED
  *
@@ -7343,14 +7361,14 @@ static unsigned sidecar_choose_port(void) {
 
 #define ETCD_DIRECTORY_FORMAT "etcd-%" PRIu64 /* Ends with the generation. */
 
-#define ETCD_MEMBERS_MIN 3 /* If the cluster has enough nodes. */
+#define ETCD_MEMBERS_WANTED 3 /* If the cluster has enough nodes. */
 
 /* plan_seal() waits until no node has joined, restarted or left for this long.
  * By then we know which of the new nodes are alive. */
 #define SEAL_DELAY_MS (PEER_TIMEOUT_MS + HEARTBEAT_MS)
 
-/* Before we create a cluster, the nodes of an existing cluster get this long to
- * connect to us. */
+/* We create no cluster until this long after startup, so that the nodes of an
+ * existing cluster have time to connect to us. */
 #define BOOTSTRAP_DELAY_MS 200
 
 #define BOOTSTRAP_YIELD_POLLS 15 /* The head start of a founder with data. */
@@ -7425,7 +7443,7 @@ static struct replica_set etcd_choose_members(void) {
     struct replica_set chosen = {0};
 
     while (chosen.count <
-           max(ETCD_MEMBERS_MIN, node->cluster.replication_factor)) {
+           max(ETCD_MEMBERS_WANTED, node->cluster.replication_factor)) {
         unsigned slot = etcd_best_candidate(&chosen);
 
         if (slot == NO_SLOT)
@@ -7458,7 +7476,7 @@ static bool etcd_needs_replacement(void) {
 }
 
 /* Return true if etcd is being replaced, or is about to be. That includes the
- * case that we should be running a sidecar but cannot start it. */
+ * case where our sidecar should be running but is not. */
 static bool etcd_is_moving(void) {
     if (node->sidecar.server != NULL && node->sidecar.pid == 0)
         return true;
@@ -7512,9 +7530,9 @@ static void plan_own_entry(struct view *next, unsigned slot) {
  * just introduced, if we are one of its members. Return false if the disk has
  * no space for the directory.
  *
- * view_save() calls this before it saves the view, and never again for that
- * generation. If the directory is missing after a restart, we therefore stay
- * out of the generation. */
+ * view_save() calls this before it saves the view. Once the view is saved, this
+ * is never called again for that generation. If the directory is missing after
+ * a restart, we therefore stay out of the generation. */
 static bool etcd_create_directory(void) {
     const struct view *view = node->view;
     char name[32];
@@ -7522,7 +7540,7 @@ static bool etcd_create_directory(void) {
     if (!own_directory_entry()->runs_etcd)
         return true;
 
-    /* A node that is slightly late sees the copy of the seal first, so we allow
+    /* A node that is slightly late sees the opening view first, so we allow
      * that view too. After that, we cannot tell whether we are merely late, or
      * have voted in this generation and then been restored from a backup. */
     if (view->number > view->generation + 1)
@@ -7536,9 +7554,9 @@ static bool etcd_create_directory(void) {
 static void sidecar_leave_generation(struct sidecar *sidecar) {
     /* If the sidecar fails in the new generation too, we will wait longer
      * before we ask for another one. */
-    if (sidecar->start_count >= sidecar->start_limit)
-        sidecar->start_limit = SIDECAR_RAISED_LIMIT;
-    sidecar->start_count = 0;
+    if (sidecar->attempt_count >= sidecar->attempt_limit)
+        sidecar->attempt_limit = SIDECAR_RAISED_LIMIT;
+    sidecar->attempt_count = 0;
     sidecar->server = NULL;
     sidecar_kill(sidecar);
     snprintf(sidecar->directory, sizeof sidecar->directory,
@@ -7549,7 +7567,7 @@ static void sidecar_leave_generation(struct sidecar *sidecar) {
 /* If the current view names a new generation, point our etcd client at that
  * generation's members. If we are one of them, sidecar_step() then starts our
  * new sidecar. */
-static void etcd_follow_view(struct etcd *etcd) {
+static void etcd_follow_view(struct etcd_client *etcd) {
     const struct view *view = node->view;
     struct sidecar *sidecar = &node->sidecar;
 
@@ -7607,7 +7625,7 @@ static void plan_forced_view(struct view *next) {
  * that makes us the only etcd member, and the other nodes get the seal from us.
  * Once that etcd is running, an ordinary move spreads it over more nodes. We
  * cannot replace an external etcd, so we overwrite the view in it instead. */
-static enum error etcd_force_restart(struct etcd *etcd) {
+static enum error etcd_force_restart(struct etcd_client *etcd) {
     struct view *next = &node->planner.proposal;
     unsigned slot = view_find_directory(node->self.directory_id);
 
@@ -7636,8 +7654,8 @@ static enum error etcd_force_restart(struct etcd *etcd) {
  *   Occasion                     etcd must hold    We store
  *   --------------------------   ---------------   --------------------------
  *   The cluster is new.          nothing           the first view (E6)
- *   An operator forces a view.   what it returned  a forced view
- *   Our view is a seal.          nothing           a copy of the seal (E3)
+ *   ?force on an external etcd.  what it returned  a forced view
+ *   Our view is a seal.          nothing           the opening view (E3)
  *   The view should change.      our view          the next view, or a seal
  */
 
@@ -7645,10 +7663,9 @@ static enum error etcd_force_restart(struct etcd *etcd) {
  *
  * An empty data directory does not prove that the cluster is new, since the
  * real disk may not be mounted. So every founder's etcd must have told us that
- * it is empty, and no other node may have tried to connect to us since we
- * started. Polls visit the servers in turn, so server_count empty responses in
- * a row cover them all. */
-static bool node_may_bootstrap(const struct etcd *etcd) {
+ * it is empty, and we must not have heard from any other node. Polls visit the
+ * servers in turn, so server_count empty responses in a row cover them all. */
+static bool node_may_bootstrap(const struct etcd_client *etcd) {
     bool is_founder = node->sidecar.server != NULL;
     bool is_quiet = node->now >= node->planner.bootstrap_after;
 
@@ -7659,10 +7676,8 @@ static bool node_may_bootstrap(const struct etcd *etcd) {
     if (etcd->is_down && (is_founder || !is_quiet))
         plan_note_obstacle(
             "a new cluster is created only when all founders are running and "
-            "no "
-            "other cluster has contacted this node; start the other founders, "
-            "or check "
-            "that -dataPath is mounted, or use -join (see the README)");
+            "no other cluster has contacted this node; start the other "
+            "founders, check that -dataPath is mounted, or use -join");
     if (!is_founder)
         return is_quiet && etcd->empty_count > 0;
 
@@ -7673,7 +7688,7 @@ static bool node_may_bootstrap(const struct etcd *etcd) {
 }
 
 /* Start a swap if there is an occasion for one. Return true if we did. */
-static bool etcd_propose(struct etcd *etcd, struct view *next) {
+static bool etcd_propose(struct etcd_client *etcd, struct view *next) {
     const struct view *view = node->view;
     struct etcd_server *own_server = node->sidecar.server;
 
@@ -7707,7 +7722,7 @@ static bool etcd_propose(struct etcd *etcd, struct view *next) {
 /* Return true if we should ask the node in -join where etcd is. We ask when we
  * know no etcd server. Until we have joined, we also ask again if the servers
  * stop responding, because etcd may have moved in the meantime. */
-static bool etcd_needs_discovery(const struct etcd *etcd) {
+static bool etcd_needs_discovery(const struct etcd_client *etcd) {
     if (node->flags.join == NULL)
         return false;
     if (etcd->server_count == 0)
@@ -7717,16 +7732,16 @@ static bool etcd_needs_discovery(const struct etcd *etcd) {
 }
 
 /* Make the next call to etcd, if one is due. This runs on every tick. */
-static void etcd_step(struct etcd *etcd) {
+static void etcd_step(struct etcd_client *etcd) {
     bool has_expired =
         etcd->conn == NULL ||
         node->runtime > etcd->call_started_runtime + ETCD_TIMEOUT_MS;
 
     if (etcd->call != CALL_NONE && has_expired)
-        etcd_call_failed(etcd, etcd_unreachable);
+        etcd_fail_call(etcd, etcd_unreachable);
 
     /* A swap may interrupt a poll, so that a paused server cannot delay an
-     * eviction. Any other call has to finish first. */
+     * eviction. A swap or a discovery call is never interrupted. */
     if (etcd->call == CALL_SWAP || etcd->call == CALL_DISCOVER ||
         node->now < etcd->retry_at)
         return;
@@ -7786,7 +7801,7 @@ static void view_step_standalone(void) {
  * forwarded to is evicted. We start over if that is harmless. A write that may
  * have been appended is never repeated, because it could then take effect
  * twice. Its client gets 504 instead. We give up on a request after five
- * seconds, not counting the time that a bulk transfer spends waiting for
+ * seconds. That time starts again whenever a bulk transfer has to wait for
  * bandwidth.
  */
 
@@ -8704,8 +8719,8 @@ static void response_send_value_part(struct conn *conn, struct slice part) {
  * An upload whose chunks no key refers to is an orphan. That is the case until
  * its manifest is written, and again after the value has been replaced or
  * deleted. When an orphan has been unchanged for a minute, the leader appends a
- * DROP record, which removes its chunks from the index. A download that is
- * still running then is disconnected. Compaction later reclaims the space.
+ * DROP record, which removes its chunks from the index. Any download that is
+ * still in progress is disconnected. Compaction later reclaims the space.
  */
 
 #define DROPS_PER_TICK 16
@@ -9023,7 +9038,7 @@ static void render_etcd_urls(struct buf *out) {
 
 /* List the reasons why etcd might not be there when the next node fails. */
 static void render_etcd_problems(struct buf *out) {
-    const struct etcd *etcd = &node->etcd;
+    const struct etcd_client *etcd = &node->etcd;
 
     if (etcd->is_down)
         buf_add_text(
@@ -9034,7 +9049,7 @@ static void render_etcd_problems(struct buf *out) {
             out, "degraded: etcd is moving to other nodes; if this persists, "
                  "check that the nodes can reach each other's etcd ports\n");
     else if (etcd->generation > 0 && etcd->server_count == 1 &&
-             node->ring.replica_count >= ETCD_MEMBERS_MIN)
+             node->ring.replica_count >= ETCD_MEMBERS_WANTED)
         buf_add_text(out, "degraded: etcd runs on only one node, so the "
                           "cluster would not survive its loss; install etcd on "
                           "the other nodes and restart them\n");
@@ -10272,7 +10287,7 @@ static bool host_is_wildcard(const char *host) {
     return strcmp(host, "0.0.0.0") == 0 || strcmp(host, "::") == 0;
 }
 
-/* Return true unless a host resolves to an address other than loopback. */
+/* Return true if a host is a loopback address or does not resolve. */
 static bool host_may_be_local(const char *host) {
     struct endpoint endpoint = endpoint_lookup(host, 0);
     const struct sockaddr_in *ipv4 = (void *)&endpoint.address;
@@ -10284,9 +10299,9 @@ static bool host_may_be_local(const char *host) {
            ntohl(ipv4->sin_addr.s_addr) >> 24 == 127;
 }
 
-/* Exit if another node is on a different machine, but could not connect to us.
- * That happens if -host was forgotten, or if it is a hostname that this machine
- * resolves to a loopback address. */
+/* Exit if another node is on a different machine, and would be unable to
+ * connect to us. That happens if -host was forgotten, or if it is a hostname
+ * that this machine resolves to a loopback address. */
 static void exit_if_hidden_from(const struct endpoint *other) {
     bool is_hidden = strcmp(node->flags.host, DEFAULT_HOST) == 0 ||
                      host_may_be_local(node->flags.listen);
@@ -10332,7 +10347,7 @@ static void flags_parse_initial_cluster(const struct flags *flags) {
 
 /* Apply whichever of -initialCluster, -join and -etcd was given, if any. */
 static void flags_apply_cluster(const struct flags *flags) {
-    struct etcd *etcd = &node->etcd;
+    struct etcd_client *etcd = &node->etcd;
     unsigned given_count = 0;
 
     if (flags->initial_cluster != NULL) {
@@ -10934,7 +10949,8 @@ static void node_start(char **argv) {
 /* Handle a message from another node. Return false if the link must be
  * closed. */
 static bool handle_message(struct conn *link, const struct message *message) {
-    /* The sender expects a member at our address; see node_may_bootstrap(). */
+    /* A node has contacted us, so a cluster exists already, and we must not
+     * create one; see node_may_bootstrap(). */
     if (node->view == NULL) {
         node->planner.bootstrap_after = UINT64_MAX;
         return false;
@@ -11108,7 +11124,7 @@ static short conn_wanted_events(const struct conn *conn) {
     bool wants_input = node->now >= conn->accept_after;
     bool wants_output = conn_unsent_bytes(conn) > 0 || conn->client.is_paused;
 
-    /* A connection that is still scheduled has not used its last input. */
+    /* A connection that is still scheduled has unprocessed input. */
     if (conn->is_scheduled)
         return 0;
     if (conn->kind == CONN_CLIENT)
@@ -11357,8 +11373,8 @@ static void partitions_tick(void) {
 }
 
 /* Print the "ready" line the first time that we have caught up and etcd runs
- * where it should. A full disk can prevent the former, and a firewall the
- * latter, so in those cases we only wait for a while. */
+ * where it should. If a full disk or a stuck move of etcd is in the way, we
+ * stop waiting after READY_WAIT_MS. */
 static void node_announce_ready(void) {
     if (node->has_been_ready || node->my_slot == NO_SLOT)
         return;

@@ -51,10 +51,11 @@ static int set_up_node(void **state) {
     node->view = &view;
     node->my_slot = NO_SLOT;
     node->identity = IDENTITY_JOINED;
-    node->etcd = (struct etcd){.generation = 7, .server_count = 1};
+    node->etcd = (struct etcd_client){.generation = 7, .server_count = 1};
     node->etcd.servers[0].endpoint.is_resolving = true;
-    node->sidecar = (struct sidecar){
-        .can_run = true, .bind_host = HOST, .start_limit = SIDECAR_START_LIMIT};
+    node->sidecar = (struct sidecar){.can_run = true,
+                                     .bind_host = HOST,
+                                     .attempt_limit = SIDECAR_ATTEMPT_LIMIT};
 
     occupying_fd = socket_bind(HOST, 0);
     getsockname(occupying_fd, (struct sockaddr *)&address, &address_len);
