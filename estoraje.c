@@ -7475,10 +7475,12 @@ static bool etcd_needs_replacement(void) {
     return sidecar_has_failed(&node->sidecar);
 }
 
-/* Return true if etcd is being replaced, or is about to be. That includes the
- * case where our sidecar should be running but is not. */
+/* Return true if etcd is being replaced, or is about to be. If we should run a
+ * sidecar but it does not work, we will soon ask for a new generation. */
 static bool etcd_is_moving(void) {
-    if (node->sidecar.server != NULL && node->sidecar.pid == 0)
+    const struct etcd_server *own = node->sidecar.server;
+
+    if (own != NULL && (node->sidecar.pid == 0 || !etcd_server_works(own)))
         return true;
     return view_is_seal(node->view) || etcd_needs_replacement();
 }

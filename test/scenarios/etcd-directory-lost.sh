@@ -5,11 +5,14 @@
 . test/lib/operations.sh
 
 # expect_new_etcd NODE OLD_DIRECTORY
-# Restart the node, and wait until it runs etcd in another directory.
+# Restart the node. An operator may stop the next node as soon as this one is
+# ready, so by then it must run etcd in another directory.
 expect_new_etcd() {
     start_workload 3
     restart_node "$1"
-    wait_for 60 "n$1 to get a new etcd directory" has_new_directory "$1" "$2"
+    wait_until_ready "$1"
+    has_new_directory "$1" "$2" >/dev/null 2>&1 ||
+        fail "n$1 is ready, but has no new etcd directory"
     wait_until_settled
     stop_workload 0
     expect_fault_tolerance
@@ -28,15 +31,6 @@ kill_node 1
 lost=$(echo "$dir"/n1/etcd-*)
 rm -r "$lost"
 expect_new_etcd 1 "$lost"
-
-# An operator may stop the next node as soon as this one is ready.
-kill_node 1
-lost=$(echo "$dir"/n1/etcd-*)
-rm -r "$lost"
-restart_node 1
-wait_until_ready 1
-has_new_directory 1 "$lost" >/dev/null 2>&1 || fail "n1 is ready without etcd"
-wait_until_settled
 
 kill_node 2
 corrupt=$(echo "$dir"/n2/etcd-*)
