@@ -10301,14 +10301,23 @@ static bool host_may_be_local(const char *host) {
            ntohl(ipv4->sin_addr.s_addr) >> 24 == 127;
 }
 
-/* Exit if another node is on a different machine, and would be unable to
- * connect to us. That happens if -host was forgotten, or if it is a hostname
- * that this machine resolves to a loopback address. */
-static void exit_if_hidden_from(const struct endpoint *other) {
+/* Return true if we will start from a saved view, and have not loaded it yet.
+ * The addresses in the cluster flags then prove nothing. */
+static bool flags_may_be_outdated(void) {
+    char path[4096];
+
+    snprintf(path, sizeof path, "%s/view.synced", node->flags.data_path);
+    return node->view == NULL && access(path, F_OK) == 0;
+}
+
+/* Exit if the cluster has a node on another machine, `other_host`, that would
+ * be unable to connect to us. That happens if -host was forgotten, or if it is
+ * a hostname that this machine resolves to a loopback address. */
+static void exit_if_hidden_from(const char *other_host) {
     bool is_hidden = strcmp(node->flags.host, DEFAULT_HOST) == 0 ||
                      host_may_be_local(node->flags.listen);
 
-    if (is_hidden && !host_may_be_local(other->host))
+    if (is_hidden && !flags_may_be_outdated() && !host_may_be_local(other_host))
         exit_with(EXIT_NO_RESTART,
                   "other nodes would not be able to reach this node at -host "
                   "%s; set -host to this machine's external address, and "
@@ -10319,7 +10328,6 @@ static void exit_if_hidden_from(const struct endpoint *other) {
 /* Make the founders' sidecars our etcd servers, and find our own entry. */
 static void flags_parse_initial_cluster(const struct flags *flags) {
     struct slice list = slice_of(flags->initial_cluster), url, name;
-    char view_path[4096];
 
     while (comma_list_next(&list, &url)) {
         struct etcd_server *server = NULL;
@@ -10328,7 +10336,7 @@ static void flags_parse_initial_cluster(const struct flags *flags) {
             server = etcd_add_url(&node->etcd, url);
         if (server == NULL)
             exit_invalid_value("-initialCluster", flags->initial_cluster);
-        exit_if_hidden_from(&server->endpoint);
+        exit_if_hidden_from(server->endpoint.host);
         server->endpoint.port--; /* The client port precedes the peer port. */
         if (!slice_equals(name, flags->name))
             continue;
@@ -10337,10 +10345,7 @@ static void flags_parse_initial_cluster(const struct flags *flags) {
             node->sidecar.server = server;
     }
 
-    /* A node that has saved a view needs nothing from the list. */
-    snprintf(view_path, sizeof view_path, "%s/view.synced", flags->data_path);
-    bool is_founder = !flags->add && access(view_path, F_OK) != 0;
-    if (is_founder && node->sidecar.server == NULL)
+    if (node->sidecar.server == NULL && !flags->add && !flags_may_be_outdated())
         exit_with(EXIT_NO_RESTART,
                   "this node (%s) is not listed in -initialCluster; list it, "
                   "or use -join to join a running cluster",
@@ -10363,7 +10368,7 @@ static void flags_apply_cluster(const struct flags *flags) {
         given_count++;
         if (!url_parse(flags->join, &etcd->join_node.endpoint))
             exit_invalid_value("-join", flags->join);
-        exit_if_hidden_from(&etcd->join_node.endpoint);
+        exit_if_hidden_from(etcd->join_node.endpoint.host);
     }
     if (flags->etcd != NULL) {
         given_count++;
@@ -10889,6 +10894,11 @@ static void node_start(char **argv) {
         view_adopt(view_read_file("view"));
     if (node->identity == IDENTITY_JOINED && node->view == NULL)
         view_adopt(view_read_file("view.synced"));
+
+    /* If our previous host was not a loopback address, the cluster needs such a
+     * host now too. */
+    if (node->view != NULL)
+        exit_if_hidden_from(own_directory_entry()->host);
 }
 
 /* ---------------------------------------------------------------- Event loop
