@@ -1389,7 +1389,8 @@ static const struct {
 
     [ERR_READING_LOGS] = {503,
                           "this node is still reading its logs; retry later"},
-    [ERR_NOT_A_MEMBER] = {503, "this node has not joined the cluster yet: %s"},
+    [ERR_NOT_A_MEMBER] = {503, "this node has not joined the cluster yet: %s "
+                               "(see \"Operations\" in the README)"},
     [ERR_CATCHING_UP] = {503, "this node is still catching up; retry later"},
     [ERR_ISOLATED] =
         {503, "this node cannot reach enough replicas to serve any partition; "
@@ -3072,6 +3073,7 @@ static bool listing_parse_query(struct listing *listing, struct buf *prefix,
 static bool etag_list_is_valid(struct slice list) {
     if (list.data == NULL || slice_equals(list, "*"))
         return true;
+    slice_strip_last(&list, ','); /* A list may end with an empty item. */
     return slice_strip_last(&list, '"') &&
            memchr(list.data, '"', list.len) != NULL;
 }
@@ -7678,8 +7680,8 @@ static bool node_may_bootstrap(const struct etcd_client *etcd) {
     if (etcd->is_down && (is_founder || !is_quiet))
         plan_note_obstacle(
             "a new cluster is created only when all founders are running and "
-            "no other cluster has contacted this node; start the other "
-            "founders, check that -dataPath is mounted, or use -join");
+            "no node has contacted this process; start the other founders, or "
+            "restart this node with -join or with its -dataPath mounted");
     if (!is_founder)
         return is_quiet && etcd->empty_count > 0;
 

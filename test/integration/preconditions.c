@@ -145,6 +145,7 @@ static void test_if_none_match_uses_weak_comparison(void **state) {
 
     (void)state;
     expect_conditional(&key, "GET", "If-None-Match: %s", 304);
+    expect_conditional(&key, "GET", "If-None-Match: %s,", 304);
     expect_conditional(&key, "HEAD", "If-None-Match: \"x\" , W/%s", 304);
     expect_conditional(&key, "GET", "If-None-Match: \"x\"", 200);
     client_free(&key.client);
