@@ -45,7 +45,7 @@ look_up() {
     expect_status 200 -D "$dir/headers" "$(url 1)/_nodes/$1"
     partition=$(sed -n 's/^Estoraje-Partition: \([0-9]*\).*/\1/p' \
         "$dir/headers")
-    leader=$(sed "s/^\[\"$SUBNET\.\([0-9]\).*/n\1/" "$dir/body")
+    leader=$(sed "s/^\[\"$LOOPBACK_SUBNET\.\([0-9]\).*/n\1/" "$dir/body")
     wait_for_text "Partition $partition is on $leader, n., n. "
     wait_for_page "the mark to be on partition $partition" "Math.floor(
         mark.transform.baseVal[0].angle / 360 * $PARTITIONS) == $partition"

@@ -14,7 +14,7 @@ write_fixed_keys 1
 
 destroy_node 1
 restart_node 1
-wait_for 20 "n1 to say why it waits" reports 1 'use -join'
+wait_for 20 "n1 to say why it waits" reports 1 'with -join'
 remove 1 2
 wait_for 30 "n1 to be removed" etcd_runs_on 2 '[23]'
 sleep $OBSERVATION_SECONDS
