@@ -1727,9 +1727,10 @@ static bool record_parse(struct slice input, struct record *record) {
 }
 
 /* Decode and verify a record's prefix. Return false if the prefix is incomplete
- * or corrupt. */
+ * or corrupt, or if the version is so high that later ones could overflow. */
 static bool record_decode_prefix(struct slice input, struct record *record) {
     return record_parse(input, record) && record_has_valid_lengths(record) &&
+           record->version <= INT64_MAX &&
            get64(input.data) == record_checksum(record);
 }
 
@@ -4125,6 +4126,10 @@ static void peer_announce_health(unsigned slot) {
  * leadership to a node that declines it. An overdue sync marks the sender as
  * slow. The rest is for operators. */
 
+static const struct node_report *own_report(void) {
+    return &node->peers[node->my_slot].report;
+}
+
 /* Store the latest report of a peer or of this node, and log any change in the
  * state of that node's disk. */
 static void report_store(unsigned slot, struct node_report report) {
@@ -4232,7 +4237,7 @@ static void handle_heartbeat(struct conn *link, const struct message *message) {
     bool is_live_member = slot != NO_SLOT && !node->peers[slot].has_exited;
     bool has_current_view =
         message->heartbeat.view_number >= node->view->number;
-    const struct node_report *report = &node->peers[node->my_slot].report;
+    const struct node_report *report = own_report();
     struct message reply = {.type = MESSAGE_HEARTBEAT_REPLY};
     struct buf report_text = {0};
 
@@ -4944,7 +4949,7 @@ static uint64_t leader_durable_version(const struct partition *partition) {
             !node->peers[progress->slot].report.is_sync_overdue)
             version = min(version, progress->synced_version);
     }
-    if (!node->peers[node->my_slot].report.is_sync_overdue)
+    if (!own_report()->is_sync_overdue)
         version = min(version, partition->log.synced_version);
     return version;
 }
@@ -5032,14 +5037,14 @@ static void handle_commit(struct partition *partition,
  * leases must be valid at some moment after the request has arrived. node->now
  * may predate a pause, so we read the clock again. */
 static bool partition_can_serve(const struct partition *partition) {
-    const struct log *log = &partition->log;
     uint64_t now = now_ms();
 
     if (!partition_is_active(partition))
         return false;
 
     /* We may be in the middle of repairing our log. */
-    if (!log->is_indexed || log->last_version < log->commit_version)
+    if (!partition->log.is_indexed ||
+        partition->log.last_version < partition->log.commit_version)
         return false;
     for (unsigned rank = 0; rank < partition->replicas->count; rank++) {
         unsigned slot = partition->replicas->slots[rank];
@@ -5101,8 +5106,8 @@ static bool partition_can_join_epoch(const struct partition *partition) {
  * FETCH. The leader wins a tie. */
 static unsigned
 partition_most_up_to_date_replica(const struct partition *partition) {
-    const struct log *log = &partition->log;
-    uint64_t best_version = log_is_partial_copy(log) ? 0 : log->last_version;
+    uint64_t best_version =
+        log_is_partial_copy(&partition->log) ? 0 : partition->log.last_version;
     unsigned best_slot = node->my_slot;
 
     if (!partition_is_leader(partition))
@@ -6559,11 +6564,16 @@ static void view_adopt(struct view *view) {
     }
     node->view = view;
 
-    node->my_slot = view_find_incarnation(node->self.incarnation);
     if (!was_member) {
+        node->my_slot = view_find_incarnation(node->self.incarnation);
         node->member_since = node->now;
         node->loop.next_housekeeping_at = 0; /* This wakes waiting clients. */
     }
+
+    /* A process never changes its slot. If we lose ours, we exit below. */
+    if (was_member &&
+        member_at(node->my_slot)->incarnation != node->self.incarnation)
+        node->my_slot = NO_SLOT;
 
     view_apply_members(old);
     view_announce_changes(old);
@@ -7115,7 +7125,6 @@ static void sidecar_prepare(struct sidecar *sidecar) {
 
 /* Start sidecar_script, and pass it the words that describe our etcd member. */
 static void sidecar_start(struct sidecar *sidecar) {
-    const struct etcd_client *etcd = &node->etcd;
     struct buf words = {0};
     int lifeline[2];
 
@@ -7129,10 +7138,11 @@ static void sidecar_start(struct sidecar *sidecar) {
     const struct endpoint *own = &sidecar->server->endpoint;
     bool is_own_host = strcmp(own->host, node->self.host) == 0;
     buf_printf(&words, "member%td %s %s %s %u ",
-               sidecar->server - etcd->servers, sidecar->directory, own->host,
-               is_own_host ? sidecar->bind_host : "0.0.0.0", own->port);
-    for (unsigned i = 0; i < etcd->server_count; i++) {
-        const struct endpoint *endpoint = &etcd->servers[i].endpoint;
+               sidecar->server - node->etcd.servers, sidecar->directory,
+               own->host, is_own_host ? sidecar->bind_host : "0.0.0.0",
+               own->port);
+    for (unsigned i = 0; i < node->etcd.server_count; i++) {
+        const struct endpoint *endpoint = &node->etcd.servers[i].endpoint;
 
         buf_printf(&words, "member%u=http://%s:%u,", i, endpoint->host,
                    endpoint->port + 1);
@@ -7926,13 +7936,11 @@ static void write_payload_encode(struct buf *out,
  * the record's checksums. */
 static bool write_payload_decode(struct slice body, bool is_from_peer,
                                  struct write_payload *payload) {
-    struct record *record = &payload->record;
-
     if (!slice_split(&body, '\n', &payload->if_match) ||
         !slice_split(&body, '\n', &payload->if_none_match))
         return false;
-    return is_from_peer ? record_decode(body, record)
-                        : record_parse(body, record);
+    return is_from_peer ? record_decode(body, &payload->record)
+                        : record_parse(body, &payload->record);
 }
 
 /* Check a write's preconditions against the key's newest record. `entry` is
@@ -8863,11 +8871,11 @@ static void orphans_apply(struct log *log, const struct record *record,
 /* Drop the orphans whose grace period is over. There is no grace period while a
  * replica's disk is full. */
 static void leader_drop_orphans(struct partition *partition) {
-    const struct orphan_list *list = &partition->log.orphans;
     uint8_t storage[CHUNK_KEY_SIZE];
 
-    for (int i = 0; i < DROPS_PER_TICK && list->count > 0; i++) {
-        struct orphan oldest = list->items[0];
+    for (int i = 0; i < DROPS_PER_TICK && partition->log.orphans.count > 0;
+         i++) {
+        struct orphan oldest = partition->log.orphans.items[0];
         bool has_expired = node->now >= oldest.orphaned_since + UPLOAD_GRACE_MS;
 
         if (!has_expired &&
@@ -9192,9 +9200,9 @@ static void render_metrics(struct buf *out) {
         if (reachable < partition->replicas->count || is_inactive)
             unavailable++;
     }
-    render_gauge(out, "keys", node->peers[node->my_slot].report.keys,
+    render_gauge(out, "keys", own_report()->keys,
                  "Number of keys stored on this node.");
-    render_gauge(out, "bytes", node->peers[node->my_slot].report.bytes,
+    render_gauge(out, "bytes", own_report()->bytes,
                  "Total size of the live records on this node.");
     render_gauge(out, "unreachable_nodes", unreachable,
                  "Number of members that this node cannot reach.");
@@ -10614,10 +10622,6 @@ static bool salvage_is_intact(const struct log *log) {
     return true;
 }
 
-static void salvage_append(struct log *copy, const struct record *record) {
-    exit_if_write_failed(copy->name, log_append(copy, record));
-}
-
 /* Replace a value that is lost with a tombstone. Leaving the record out would
  * bring back the key's previous value. */
 static void salvage_delete_key(struct log *copy, const struct record *lost) {
@@ -10627,7 +10631,7 @@ static void salvage_delete_key(struct log *copy, const struct record *lost) {
     printf("%03u.log: dropped a corrupt value of the key /%s\n",
            copy->partition_id, key_to_text(lost->key));
     record_encode(&node->write_buffer, &tombstone);
-    salvage_append(copy, &tombstone);
+    exit_if_write_failed(copy->name, log_append(copy, &tombstone));
 }
 
 static void salvage_report_gap(const struct log *log, uint64_t start,
@@ -10663,7 +10667,7 @@ static void salvage_copy_readable(const struct log *log, struct log *copy) {
 
         salvage_report_gap(log, gap_start, scan.offset);
         if (is_usable)
-            salvage_append(copy, &record);
+            exit_if_write_failed(copy->name, log_append(copy, &record));
         else if (is_value && record.version <= log->synced_version)
             salvage_delete_key(copy, &record);
         scan.version = copy->last_version;
@@ -10679,7 +10683,7 @@ static void salvage_copy_prefix(const struct log *log, struct log *copy) {
     struct record record;
 
     while (scan_next(&scan, WHOLE_RECORD, &record))
-        salvage_append(copy, &record);
+        exit_if_write_failed(copy->name, log_append(copy, &record));
     salvage_report_gap(log, copy->size, log->size);
 }
 

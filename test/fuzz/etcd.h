@@ -89,8 +89,12 @@ static struct slice sample_view(unsigned number, unsigned generation,
 
 /* Send requests that use the node's view in various ways. */
 static void exercise_view(void) {
-    for (size_t i = 0; i < ARRAY_LENGTH(page_table); i++)
-        send_request("GET", page_table[i].path);
+    for (size_t i = 0; i < ARRAY_LENGTH(page_table); i++) {
+        char target[32];
+
+        snprintf(target, sizeof target, "/%s", page_table[i].path);
+        send_request("GET", target);
+    }
     send_request("GET", "/_nodes/key");
     send_request("PUT", "/key");
     send_request("GET", "/?list");

@@ -101,6 +101,18 @@ static void test_reused_epoch_resets_the_partition(void **state) {
     assert_int_equal(partition.leader.follower_count, 0);
 }
 
+static void test_record_with_the_highest_version_is_rejected(void **state) {
+    static struct node local_node;
+    struct record record = {.version = UINT64_MAX};
+    struct buf encoded = {0};
+
+    (void)state;
+    node = &local_node;
+    record_encode(&encoded, &record);
+    assert_false(record_decode(buf_slice(&encoded), &record));
+    buf_free(&encoded);
+}
+
 static void test_unknown_identity_state_is_rejected(void **state) {
     static struct node local_node;
     struct buf text = {0};
@@ -250,6 +262,7 @@ int main(void) {
         cmocka_unit_test(test_error_is_not_taken_for_a_chunk),
         cmocka_unit_test(test_malformed_result_does_not_repeat_a_write),
         cmocka_unit_test(test_reused_epoch_resets_the_partition),
+        cmocka_unit_test(test_record_with_the_highest_version_is_rejected),
         cmocka_unit_test(test_unknown_identity_state_is_rejected),
         cmocka_unit_test(test_unreadable_record_is_not_taken_for_committed),
         cmocka_unit_test(test_second_truncate_removes_nothing),
