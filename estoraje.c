@@ -8163,7 +8163,9 @@ static bool bulk_must_wait(const struct partition *partition) {
     for (unsigned i = 0; i < partition->leader.follower_count; i++) {
         const struct conn *link = partition->leader.followers[i].link;
 
-        if (link != NULL && conn_unsent_bytes(link) > queue_max)
+        /* An unhealthy node must not set the pace for the others. */
+        if (link != NULL && conn_unsent_bytes(link) > queue_max &&
+            node_health(link->remote.slot) == HEALTH_GOOD)
             return true;
     }
     for (size_t i = 0; i < node->requests.count; i++) {
