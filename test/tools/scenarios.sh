@@ -4,7 +4,7 @@
 # Usage: scenarios.sh [NAME...]
 #
 # NAME is the name of a script without ".sh". By default all scenarios run,
-# which takes about ten minutes. Set ESTORAJE to test another executable. The
+# which takes about 13 minutes. Set ESTORAJE to test another executable. The
 # exit status is 1 if any scenario fails.
 set -u
 cd "$(dirname "$0")/../.." || exit 1
