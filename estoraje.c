@@ -159,7 +159,8 @@
  *   learner      A node that receives a log but is not one of its replicas yet.
  *   epoch        A period during which a partition keeps the same replica set.
  *   version      A record's position in its log, like Raft's (term, index). The
- *                high 32 bits are the epoch and the low 32 bits are a counter.
+ *                high 32 bits are the epoch and the low 32 bits are a counter
+ *                that restarts in each epoch.
  *   sidecar      An etcd process that a node runs as its child.
  *   generation   One etcd cluster. A new one starts whenever etcd has to move.
  *
@@ -397,7 +398,8 @@ struct member {
 };
 
 /* The replicas of one partition. A new epoch begins whenever their membership
- * or order changes, and whenever one of them restarts. */
+ * or order changes, whenever one of them restarts, and in a few rarer cases;
+ * see plan_replica_set(). */
 struct replica_set {
     uint64_t epoch; /* The number of the view that began the epoch. */
     uint8_t count;
@@ -1921,7 +1923,8 @@ static void index_resize(struct index *index, uint32_t home_count) {
     free(old.entries);
 }
 
-/* Add an entry for the record at `offset`, whose key must not have one yet. */
+/* Add an entry for the record at `offset`, whose key must not be in the index
+ * yet. */
 static void index_insert(struct index *index, struct hash hash,
                          const struct record *record, uint64_t offset) {
     bool is_crowded = index->count >= index->home_count / 10 * 9;
@@ -2128,8 +2131,9 @@ static int log_append(struct log *log, const struct record *record) {
     return 0;
 }
 
-/* Note that the record at `offset` is unreadable. In a cluster, we will evict
- * ourselves from the partition and fetch a new copy of the log. */
+/* Note that the record at `offset` is unreadable. If a quorum of other replicas
+ * is healthy, we will evict ourselves from the partition and fetch a new copy
+ * of the log. */
 static void log_mark_corrupt(struct log *log, uint64_t offset) {
     if (!log->is_corrupt)
         server_log("error", "found a corrupt record: file=%s offset=%" PRIu64,
@@ -2363,7 +2367,7 @@ static void log_start_sync(struct log *log) {
  * We first lower the synced version in the header. The worker makes that change
  * durable, and only then shortens the file. In the opposite order, a power
  * failure could leave a file that lacks synced records, which recovery would
- * take for corruption. The index cannot undo records, so recovery rebuilds it
+ * take for corruption. The index cannot be rolled back, so recovery rebuilds it
  * afterwards. */
 static void log_start_truncate(struct log *log, uint64_t version) {
     struct log_position end;
@@ -3986,7 +3990,7 @@ static void logs_create_files(void) {
 #define RECONNECT_MS          40
 #define DATA_LINK_FALLBACK_MS 1000
 
-/* Rejections that are less than this far apart share one log line. */
+/* We log a rejection only after this long without one. */
 #define REJECTION_QUIET_MS 75000
 
 /* ---- Failure detection. */
@@ -4473,12 +4477,11 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  * With the default factor of three, it is two. One log is more up to date than
  * another if its last version is higher.
  *
- * A log is verified when we know that it has every committed record. There are
- * two ways to know. Either the node has been a replica in an active epoch, or
- * it is the leader and every replica has reported a last version that is no
- * higher than its own. From then on, no record can be committed without this
- * node, so its log stays verified until the node discards it, restarts or is
- * evicted.
+ * A log is verified when we know that it has every committed record. We know
+ * this in two cases: this process has been a replica in an active epoch, or it
+ * is the leader and every replica has reported a log that is no newer than its
+ * own. From then on, no record can be committed without this node, so its log
+ * stays verified until the node discards it, restarts or is evicted.
  *
  *   1. An epoch becomes active only when all of its replicas have copied the
  *      most up-to-date log among them. Any other log might lack committed
@@ -4491,16 +4494,17 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *   4. A node joins a new epoch only when every lease that it has granted is
  *      harmless: the lease has expired, or its holder has exited or knows of
  *      the new epoch. Any other holder may still be serving reads.
- *   5. A learner that has caught up may be promoted at any moment. So commits
- *      wait for it too, and the leader does not let it discard its log.
+ *   5. Once a learner has caught up, a view that promotes it may already be on
+ *      its way to etcd. So commits wait for it too, and the leader does not let
+ *      it discard its log.
  *   6. A replica is evicted only if a quorum of the other replicas is healthier
  *      than it is. A healthy replica is dropped only after its partition has
  *      moved to other nodes. "Reconfiguration" explains which node makes these
  *      decisions.
  *   7. Compaction removes old records, up to a version that we call its
- *      horizon. A follower whose log ends before the horizon might miss a
- *      tombstone, so it discards its log and copies all of the leader's. That
- *      is a full resync.
+ *      horizon. A follower whose log ends before the leader's horizon might
+ *      miss a tombstone, so it discards its log and copies all of the leader's.
+ *      That is a full resync.
  *   8. A restart begins a new epoch in all of the node's partitions, because
  *      the node may have lost records that it acknowledged. It has also
  *      forgotten which leases it granted, so it waits for one lease period
@@ -4564,11 +4568,10 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *   4. Before a log is verified or an epoch is activated, the leader compares
  *      all replicas' logs (rule 1). The most up-to-date log wins. It is at
  *      least as up to date as K's, so it ends at R or at a later record.
- *   5. Consider the leader that wrote the winning log's last record. If it also
- *      wrote R, it had R. Otherwise it led a later active epoch. If R was
- *      committed before that epoch, the induction applies. If not, the epoch
- *      had R anyway, because activating without R would have removed R from
- *      every replica.
+ *   5. Let L be the leader that wrote the winning log's last record. If L also
+ *      wrote R, L had R. If L's epoch began after R was committed, L had R by
+ *      induction. Otherwise R was written before L's epoch and committed in it
+ *      or later. L had R then too, or activating its epoch would have erased R.
  *   6. Logs are copied from the leader without gaps, so the winning log has R
  *      too. A half-finished copy of a compacted log does have gaps, but it
  *      counts as empty and cannot win.
@@ -4581,15 +4584,15 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  * that was committed before the read began. Call the replicas of E "old".
  *
  *   1. A write that was committed in E is in A's log (rule 2), and so is any
- *      earlier write (by the previous proof). A may not know yet that it is
- *      committed, but then the read waits for COMMIT instead of returning the
- *      older value (rule 3).
+ *      earlier write (by the previous proof). A may not yet know that the write
+ *      is committed, but then the read waits for COMMIT instead of returning
+ *      the older value (rule 3).
  *   2. A is still in E and holds a lease from every other old replica (rule 3).
  *      So no old replica has joined a later epoch (rules 4 and 8).
  *   3. The view that ends E promotes fewer learners than a quorum (rule 9), and
  *      a replica set keeps a quorum (rule 6). So until there is another
  *      promotion, every replica set contains an old replica.
- *   4. Another promotion needs a leader that accepts learners, but no leader
+ *   4. A further promotion would require a leader to accept a learner, and none
  *      can. If the leader is an old replica, it has not joined the new epoch.
  *      If it is a new replica, it cannot verify its log, because old replicas
  *      send FETCH only after joining.
@@ -4598,9 +4601,9 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *
  * A replica set is smaller than a quorum if the cluster has too few nodes or a
  * replication factor of one. Unless an operator forces a removal, only the
- * leader of an active epoch shrinks a set that far, and it stays in the set.
- * That leader serves as K in the first proof, and as the remaining old replica
- * in the second.
+ * leader of an active epoch shrinks a set below a quorum, and that leader
+ * remains in the set. It serves as K in the first proof, and as the remaining
+ * old replica in the second.
  *
  * WHAT IS DELIBERATELY NOT HANDLED
  *
@@ -4613,9 +4616,10 @@ static bool handle_hello(struct conn *link, const struct message *message) {
  *   - A node may serve stale reads for up to a second if clock rates differ by
  *     more than 10%, if a machine is suspended, or if a firewall rejects
  *     connections to a live node, which we then believe to have exited.
- *   - A failed replica cannot be evicted while etcd is down or while less than
- *     a quorum is healthy, so its partition stays unavailable. An operator can
- *     override the quorum with ?force, at the risk of losing data.
+ *   - A failed replica cannot be evicted while etcd is down or while fewer than
+ *     a quorum of the replicas are healthy, so its partition stays unavailable.
+ *     An operator can override the quorum with ?force, at the risk of losing
+ *     data.
  *   - Decommissioning can shrink a cluster to less than a quorum. The remaining
  *     nodes then have all the data, but cannot tolerate a failure.
  *   - The arguments above assume that each view has one successor. The chapter
@@ -4693,7 +4697,7 @@ static uint64_t log_ackable_version(const struct log *log) {
     return node->sync_always ? log->synced_version : log->last_version;
 }
 
-/* Return the leader's record of a node, or NULL if it has none. */
+/* Return the leader's progress entry for a node, or NULL if it has none. */
 static struct progress *leader_find_progress(struct leader *leader,
                                              unsigned slot) {
     for (unsigned i = 0; i < leader->follower_count; i++)
@@ -4904,7 +4908,7 @@ static void handle_ack(struct conn *link, const struct message *message) {
     partition_request_sync(partition, message->ack.sync_request_version);
 
     /* A dispensable learner keeps receiving records, but we do not mark it as
-     * caught up. We would promote it only to evict it again. */
+     * caught up. Otherwise we would promote it, only to evict it again. */
     if (progress->is_learner &&
         replica_is_dispensable(partition, partition->replicas, progress->slot))
         return;
@@ -5115,7 +5119,7 @@ partition_most_up_to_date_replica(const struct partition *partition) {
     for (unsigned i = 0; i < partition->leader.follower_count; i++) {
         const struct progress *progress = &partition->leader.followers[i];
 
-        /* We stream only to replicas that were not ahead of us. */
+        /* A replica that is already streaming cannot be ahead of us. */
         if (progress->is_learner || progress->state == PROGRESS_STREAMING)
             continue;
         if (progress->state == PROGRESS_IDLE)
@@ -5166,7 +5170,7 @@ static void follower_send_fetch(struct partition *partition) {
 }
 
 /* Return true if we can accept a FETCH from the node in `slot` now. `progress`
- * is NULL if we have no record of that node yet. */
+ * is NULL if we are not tracking that node yet. */
 static bool leader_can_accept_fetch(const struct partition *partition,
                                     unsigned slot,
                                     const struct progress *progress,
@@ -5202,7 +5206,7 @@ static void handle_fetch(struct conn *link, const struct message *message) {
     if (!leader_can_accept_fetch(partition, slot, progress, message)) {
         struct message retry = partition_message(partition, MESSAGE_RETRY);
 
-        /* Our epoch may differ, and the sender accepts only its own. */
+        /* Echo the follower's epoch, because it ignores any other. */
         retry.epoch = message->epoch;
         message_send(link, &retry);
         return;
@@ -5284,8 +5288,8 @@ static void follower_start_resync(struct partition *partition,
                                    : "its log is incomplete or shares no "
                                      "usable history with the leader's";
 
-    /* If the leader has never compacted and still lacks all of our records, it
-     * may have lost its log. Ours could then be the last copy. */
+    /* If the leader has never compacted, yet has none of our records, it may
+     * have lost its log. Ours could then be the last copy. */
     bool is_suspicious =
         leader_horizon == 0 && log->last_version > 0 && !is_broken;
     bool is_kept = is_suspicious && log_keep_as_bad(log);
@@ -5342,9 +5346,10 @@ static void handle_truncate(struct partition *partition,
 }
 
 /* A partition can become active with only a partial copy of its log if an
- * operator has force-removed all the complete ones. The missing records are
- * then lost for good. We append a record, which moves the end of the log beyond
- * its horizon, so that followers stop treating the log as a partial copy. */
+ * operator has force-removed every replica that had a complete copy. The
+ * missing records are then lost for good. We append a record, which moves the
+ * end of the log beyond its horizon, so that followers stop treating the log as
+ * a partial copy. */
 static void leader_accept_partial_copy(struct partition *partition) {
     if (log_is_partial_copy(&partition->log))
         leader_append_deletion(partition, RECORD_TOMBSTONE, empty_slice);
@@ -5572,7 +5577,7 @@ static void partition_forget_link(struct partition *partition,
  * log. So the leader does not compact while it is sending a backlog to a
  * follower, and step 4 waits for the other replicas to sync. Without that wait,
  * a power failure could put all of them behind our horizon and leave our log as
- * the only copy. These precautions give way if they would let a disk fill up;
+ * the only copy. We skip these precautions if they would let a disk fill up;
  * see partition_can_compact() and leader_durable_version().
  */
 
@@ -5910,8 +5915,8 @@ static void view_announce_changes(const struct view *old) {
  * The cluster has no coordinator. On every tick, each node works out from
  * scratch what the next view should be. If the result differs from the current
  * view, the node proposes it to etcd with a compare-and-swap. If another node
- * was faster, this node adopts the winner's view and plans again, so there is
- * never a half-finished change to resume or undo.
+ * got there first, this node adopts the winner's view and plans again, so there
+ * is never a half-finished change to resume or undo.
  *
  * The plan for a partition has four steps:
  *
@@ -5920,10 +5925,10 @@ static void view_announce_changes(const struct view *old) {
  *   3. Sort the replicas, which determines the leader.
  *   4. Drop surplus replicas, once those that the ring assigns are in place.
  *
- * One replica manages each partition. That is the leader, unless the others
- * find it unhealthy, in which case the first healthier replica steps in. Any
- * other replica may only evict itself. An evicted node comes back as a learner.
- * Every change begins a new epoch.
+ * The leader manages its partition. Another replica does so too if it finds
+ * every replica ahead of it less healthy than itself. If both act at once, the
+ * compare-and-swap picks one of them. Any other replica may only evict itself.
+ * An evicted node comes back as a learner. Every change begins a new epoch.
  *
  * For example, the ring assigns a partition to A, B and C, and etcd runs on
  * other nodes. Each line is a view:
@@ -5941,8 +5946,8 @@ static void view_announce_changes(const struct view *old) {
  * and the same four steps move the partitions to them.
  */
 
-/* Promotions wait this long after our last call to etcd, so that one view can
- * include many of them. */
+/* Promotions wait this long after our last successful call to etcd, so that one
+ * view can include many of them. */
 #define PROMOTE_BATCH_MS 200
 
 /* After a change of state, we wait this long before we demote a replica. */
@@ -5983,8 +5988,8 @@ static bool partition_can_rebalance(const struct partition *partition) {
 
 /* Step 1. Add the learners that have caught up. Return true if commits are
  * waiting for any learner (rule 5). If so, the caller must begin a new epoch
- * even if nobody was promoted, because only that stops commits from waiting for
- * the learner. */
+ * even if nobody was promoted, because commits wait for that learner until the
+ * epoch ends. */
 static bool plan_promotions(const struct partition *partition,
                             struct replica_set *next) {
     bool has_caught_up_learner = false;
@@ -7033,12 +7038,12 @@ static void etcd_handle_response(struct etcd_client *etcd,
 #define ETCD_FIRST_PORT 2379
 
 /* After three failed attempts to run the sidecar, we ask for a new generation.
- * If that does not help, another generation is unlikely to. From then on we ask
- * only after six attempts, which take 15 seconds. */
+ * If that does not help, a further generation probably will not either, so from
+ * then on we ask only after six attempts, which take 15 seconds. */
 #define SIDECAR_ATTEMPT_LIMIT 3
 #define SIDECAR_RAISED_LIMIT  6
 
-#define SIDECAR_RESTART_MS 1000 /* Multiplied by the start count. */
+#define SIDECAR_RESTART_MS 1000 /* Multiplied by the attempts so far. */
 
 /* The script's standard input is the lifeline. */
 static const char sidecar_script[] =
@@ -7265,15 +7270,15 @@ static unsigned sidecar_choose_port(void) {
  * machine, changing an address and recovering from a disaster. Lamport, Malkhi
  * and Zhou call it a stop sign ("Reconfiguring a State Machine", 2010).
  *
- * Each of these etcd clusters is a generation, and its members never change.
- * The last view that a generation stores is its seal, which names the members
- * of the next generation. A generation takes its number from the seal that
- * created it. For example, if view 21 is a seal, it creates generation 21.
+ * Each of these etcd clusters is a generation, and its members never change. A
+ * generation ends by storing a seal, which is a view that names the members of
+ * the next generation. The next generation takes that view's number. For
+ * example, if view 21 is a seal, it creates generation 21.
  *
  * THE PATH OF ONE MOVE
  *
  *   1. A node notices that etcd should run on different nodes, or that its own
- *      sidecar keeps failing (etcd_needs_replacement()).
+ *      sidecar keeps failing (etcd_should_move()).
  *   2. The node stores a seal in the old etcd, with an ordinary swap
  *      (plan_seal()).
  *   3. The seal spreads from node to node, like any other view. Each new etcd
@@ -7284,14 +7289,17 @@ static unsigned sidecar_choose_port(void) {
  *      (etcd_propose()). That view has the contents of the seal and the next
  *      number. From then on, the view changes as usual.
  *
+ * An etcd member that restarts on a new host, or without the etcd program,
+ * skips step 1. The view in which it rejoins is a seal (plan_own_entry()).
+ *
  * A move takes about a second. No node can be evicted during that time, but
  * requests are served throughout.
  *
  * Generation 0 is special, because no seal created it. It is either an external
  * etcd, which is never sealed, or the etcd that -initialCluster describes. The
  * nodes in that list are the founders, and one of them creates the first view.
- * About a second after the last founder has joined, they seal generation 0.
- * From then on, the view says where etcd runs.
+ * Once the members have been unchanged for about a second, a founder seals
+ * generation 0. From then on, the view says where etcd runs.
  *
  * RULES
  *
@@ -7305,14 +7313,15 @@ static unsigned sidecar_choose_port(void) {
  *       Raft is unsafe if a member forgets its votes. If the directory is lost,
  *       the node proposes a new generation through the remaining etcd members.
  *   E5. A node restarts from the view that it has saved, and adopts only newer
- *       views. If etcd holds an older view, or is empty although the node has
- *       no seal to store, the node treats etcd as down.
+ *       views. If etcd holds an older view, or is empty when the node's view
+ *       is not a seal, the node treats etcd as down.
  *   E6. The first view is created only if nothing suggests that the cluster
  *       already exists.
  *
  * EXAMPLE: ONE NODE GROWS TO THREE
  *
- * A has founded a cluster and runs generation 7 alone. B and C join.
+ * A has founded a cluster and runs generation 7 alone. B and C join. The third
+ * column shows which etcd members each view names.
  *
  *   View   Stored in       etcd members   What happens
  *   ----   -------------   ------------   -------------------------------------
@@ -7375,8 +7384,8 @@ static unsigned sidecar_choose_port(void) {
 
 #define ETCD_MEMBERS_WANTED 3 /* If the cluster has enough nodes. */
 
-/* plan_seal() waits until no node has joined, restarted or left for this long.
- * By then we know which of the new nodes are alive. */
+/* plan_seal() waits until the members have been unchanged for this long. By
+ * then we know which of the new nodes are alive. */
 #define SEAL_DELAY_MS (PEER_TIMEOUT_MS + HEARTBEAT_MS)
 
 /* We create no cluster until this long after startup, so that the nodes of an
@@ -7394,8 +7403,8 @@ static bool view_is_seal(const struct view *view) {
 }
 
 /* Return true if this node must not replace etcd. That is the case for an
- * external etcd. We also leave the founders' generation 0 to the founders,
- * because other nodes cannot tell it from an external etcd. */
+ * external etcd. A node that is not a founder treats any generation 0 as
+ * external, because it cannot tell the difference. */
 static bool etcd_is_external(void) {
     return node->etcd.generation == 0 && node->sidecar.server == NULL;
 }
@@ -7470,7 +7479,7 @@ static struct replica_set etcd_choose_members(void) {
 }
 
 /* Return true if etcd should move, and the move can succeed. */
-static bool etcd_needs_replacement(void) {
+static bool etcd_should_move(void) {
     struct replica_set chosen = etcd_choose_members();
 
     if (etcd_is_external())
@@ -7494,7 +7503,7 @@ static bool etcd_is_moving(void) {
 
     if (own != NULL && (node->sidecar.pid == 0 || !etcd_server_works(own)))
         return true;
-    return view_is_seal(node->view) || etcd_needs_replacement();
+    return view_is_seal(node->view) || etcd_should_move();
 }
 
 /* ---- Step 2: sealing a generation. */
@@ -7505,7 +7514,7 @@ static bool plan_seal(struct view *next) {
     bool is_stable =
         node->now >= node->planner.members_changed_at + SEAL_DELAY_MS;
 
-    if (node->my_slot == NO_SLOT || !is_stable || !etcd_needs_replacement())
+    if (node->my_slot == NO_SLOT || !is_stable || !etcd_should_move())
         return false;
 
     struct replica_set chosen = etcd_choose_members();
@@ -7554,17 +7563,18 @@ static bool etcd_create_directory(void) {
     if (!own_directory_entry()->runs_etcd)
         return true;
 
-    /* A node that is slightly late sees the opening view first, so we allow
-     * that view too. After that, we cannot tell whether we are merely late, or
-     * have voted in this generation and then been restored from a backup. */
+    /* A node that missed the seal may see the opening view instead, so we
+     * accept that view too. After that, we cannot tell whether we are merely
+     * late, or have voted in this generation and then been restored from a
+     * backup. */
     if (view->number > view->generation + 1)
         return true;
     snprintf(name, sizeof name, ETCD_DIRECTORY_FORMAT, view->generation);
     return mkdir(name, 0700) == 0 || !is_out_of_space(errno);
 }
 
-/* Kill the sidecar of the sealed generation and delete all earlier etcd
- * directories. */
+/* Kill the sidecar of the sealed generation and delete the directories of all
+ * generations before the new one. */
 static void sidecar_leave_generation(struct sidecar *sidecar) {
     /* If the sidecar fails in the new generation too, we will wait longer
      * before we ask for another one. */
@@ -7663,9 +7673,9 @@ static enum error etcd_force_restart(struct etcd_client *etcd) {
 
 /* ---- Deciding what to send to etcd.
  *
- * Every write to etcd is a swap. There are four occasions for one:
+ * Every write to etcd is a swap. We swap in four cases:
  *
- *   Occasion                     etcd must hold    We store
+ *   Case                         etcd must hold    We store
  *   --------------------------   ---------------   --------------------------
  *   The cluster is new.          nothing           the first view (E6)
  *   ?force on an external etcd.  what it returned  a forced view
@@ -7701,7 +7711,7 @@ static bool node_may_bootstrap(const struct etcd_client *etcd) {
     return is_quiet && etcd->empty_count >= etcd->server_count + extra_polls;
 }
 
-/* Start a swap if there is an occasion for one. Return true if we did. */
+/* Start a swap if one is needed. Return true if we did. */
 static bool etcd_propose(struct etcd_client *etcd, struct view *next) {
     const struct view *view = node->view;
     struct etcd_server *own_server = node->sidecar.server;
@@ -7815,7 +7825,7 @@ static void view_step_standalone(void) {
  * forwarded to is evicted. We start over if that is harmless. A write that may
  * have been appended is never repeated, because it could then take effect
  * twice. Its client gets 504 instead. We give up on a request after five
- * seconds. That time starts again whenever a bulk transfer has to wait for
+ * seconds. The timeout restarts whenever a bulk transfer has to wait for
  * bandwidth.
  */
 
@@ -8068,8 +8078,8 @@ partition_is_transferring_leadership(const struct partition *partition) {
  * instead of it, and sets the cursor so that the next page starts with that
  * key. */
 
-/* Respond with the keys that have a prefix, one per line. Stop at the end of
- * the partition, when there are enough, or after about a millisecond. */
+/* Respond with the keys that begin with `prefix`, one per line. Stop at the end
+ * of the partition, when there are enough, or after about a millisecond. */
 static void list_execute(struct partition *partition, struct request *request,
                          struct slice prefix) {
     struct log *log = &partition->log;
@@ -10105,8 +10115,8 @@ static bool client_step(struct conn *conn) {
 /* --------------------------------------------------------------- Command line
  *
  * Each flag is a field of struct flags and a row of flag_table. We check the
- * whole command line before we create any file, and exit with one line of
- * explanation if anything is wrong.
+ * flags before we create any file, and exit with one line of explanation if
+ * anything is wrong. Conflicts with the cluster's settings are found later.
  */
 
 #define DEFAULT_HOST "127.0.0.1"
