@@ -53,10 +53,16 @@ node_url() { echo "http://127.0.0.1:$(client_port "$1")"; }
 node_pid() { cat "data/node$1.pid" 2>/dev/null; }
 
 # The process ID in the file may have been reused by another program, so we
-# also look for the node's data directory in the command line.
+# also look for the node's data directory in the command line. That needs /proc,
+# which a chroot may lack.
 is_running() {
     pid=$(node_pid "$1")
-    [ -n "$pid" ] && command_line "$pid" | grep -qF "$DATA/node$1 "
+    [ -n "$pid" ] || return
+    if [ -d /proc/self ]; then
+        tr '\0' ' ' 2>/dev/null <"/proc/$pid/cmdline" | grep -qF "$DATA/node$1 "
+    else
+        kill -0 "$pid" 2>/dev/null
+    fi
 }
 
 # Something else may be listening on the node's port, so a successful response
@@ -67,8 +73,13 @@ is_ready() {
 
 # The brackets keep the pattern from matching grep's own command line.
 is_sidecar_running() {
-    all_command_lines |
-        grep -q "client-urls http[:]//127.0.0.1:$(etcd_client_port "$1") "
+    port=$(etcd_client_port "$1")
+    if [ -d /proc/self ]; then
+        cat /proc/[0-9]*/cmdline 2>/dev/null | tr '\0' ' ' |
+            grep -q "client-urls http[:]//127.0.0.1:$port "
+    else
+        curl -o /dev/null "http://127.0.0.1:$port/version"
+    fi
 }
 
 # setsid and nohup protect the node from the terminal's signals.
@@ -106,25 +117,6 @@ wait_until_stopped() {
         [ "$(now)" -lt "$2" ] || return
         sleep $POLL_SECONDS
     done
-}
-
-# ---- Command lines. Minimal Linux systems have no ps, and others no /proc.
-
-# command_line PID
-command_line() {
-    if [ -d /proc/self ]; then
-        tr '\0' ' ' 2>/dev/null <"/proc/$1/cmdline"
-    else
-        ps -o args= -p "$1"
-    fi
-}
-
-all_command_lines() {
-    if [ -d /proc/self ]; then
-        cat /proc/[0-9]*/cmdline 2>/dev/null | tr '\0' ' '
-    else
-        ps -A -o args=
-    fi
 }
 
 # ---- The cluster.
