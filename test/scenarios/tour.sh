@@ -120,15 +120,12 @@ explain "In the source: follower_send_fetch(), handle_fetch()," \
 
 next_step "7. A fourth node joins"
 explain "n4 is started with -join http://$(url 1), which is all that it needs" \
-    "to know about the cluster. n4 has no data, so it needs a full resync of" \
-    "each non-empty partition that is assigned to it. An old replica is" \
-    "removed only after n4 has caught up. Resyncs are logged in batches, up" \
-    "to a second late."
+    "to know about the cluster. As a learner, n4 copies each partition that" \
+    "is assigned to it. An old replica is removed only after n4 has caught up."
 start_node 4 -join "http://$(url 1)"
 wait_until_ready 4
 wait_until_rebalanced 4
-wait_for 10 "n4 to log its resyncs" grep resync "$dir/n4.log"
-show_log 4 'n4 is|promoted|resync'
+show_log 4 'n4 is|^ready'
 show_nodes 4
 explain "In the source: ring_assign(), follower_start_resync()," \
     "plan_surplus_removal()"
