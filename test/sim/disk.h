@@ -73,7 +73,8 @@ static int *sim_disk_entry(struct sim_disk *disk, const char *name) {
         i++;
         sim_require(i < DISK_MAX_NAMES, "a directory has too many names");
     }
-    snprintf(disk->names[i], sizeof disk->names[i], "%s", name);
+    if (disk->names[i][0] == '\0')
+        snprintf(disk->names[i], sizeof disk->names[i], "%s", name);
     return &disk->cached[i];
 }
 

@@ -64,7 +64,7 @@ static bool host_handle_exit(struct host *host) {
 static void host_release_resources(struct host *host, enum step_result cause) {
     while (host->process.allocations != NULL)
         sys_free(host->process.allocations + 1);
-    for (unsigned i = 0; i < MAX_HANDLES; i++) {
+    for (unsigned i = 0; i < handle_end; i++) {
         struct handle *handle = &handles[i];
 
         if (handle->kind == HANDLE_FREE || handle->machine != host->index)

@@ -139,10 +139,11 @@ static void run_check_history(void) {
 static void run_free(void) {
     for (unsigned i = 0; i < HOST_COUNT; i++)
         host_release_resources(&hosts[i], STEP_KILLED);
-    for (unsigned i = 0; i < MAX_HANDLES; i++) {
+    for (unsigned i = 0; i < handle_end; i++) {
         if (handles[i].kind != HANDLE_FREE)
             handle_abandon(&handles[i]);
     }
+    handle_end = 0;
     history_free(workload.history);
 }
 
@@ -162,7 +163,7 @@ static bool run_seed(uint64_t seed) {
     bool passed = !run_has_failed();
     if (!passed)
         fprintf(stderr, "SEED=%" PRIu64 ": %s\n", seed, sim.failure);
-    if (getenv("DIGEST") != NULL) {
+    if (prints_digests) {
         printf("%" PRIu64 " %016" PRIx64 "\n", seed,
                sim.digest ^ sim.random_state);
         fflush(stdout);
@@ -231,6 +232,7 @@ int main(void) {
     uint64_t count = getenv_number("RUNS", 1);
 
     is_tracing = getenv("TRACE") != NULL;
+    prints_digests = getenv("DIGEST") != NULL;
     invariants_are_enabled = getenv("NO_INVARIANTS") == NULL;
     bool is_serial = count == 1 || is_tracing || getenv("FAIL_FAST") != NULL;
     uint64_t failures = is_serial ? run_seeds(first, first + count, 1)

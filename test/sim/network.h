@@ -74,6 +74,7 @@ struct handle {
 };
 
 static struct handle handles[MAX_HANDLES];
+static unsigned handle_end; /* This run has used no handle from here on. */
 
 /* The route from one machine to another is blocked until this time. */
 static uint64_t blocked_until[MACHINE_COUNT][MACHINE_COUNT];
@@ -93,6 +94,8 @@ static struct handle *handle_new(enum handle_kind kind) {
         handle++;
         sim_require(handle < handles + MAX_HANDLES, "too many open files");
     }
+    if (handle == handles + handle_end)
+        handle_end++;
     *handle = (struct handle){.kind = kind,
                               .machine = sim.actor->machine,
                               .remote_machine = sim.actor->machine,
@@ -184,11 +187,11 @@ static uint64_t packet_arrival_time(const struct handle *to) {
 /* Queue a packet at a handle, and wake its reader when the packet arrives. */
 static struct packet *packet_send(struct handle *to, enum packet_kind kind,
                                   const void *bytes, size_t size) {
-    struct packet *packet = calloc(1, sizeof *packet + size + 1);
+    struct packet *packet = malloc(sizeof *packet + size + 1);
 
     sim_require(packet != NULL, "out of memory");
-    packet->kind = kind;
-    packet->size = size;
+    *packet = (struct packet){.kind = kind, .size = size};
+    packet->bytes[size] = '\0';
     if (size > 0)
         memcpy(packet->bytes, bytes, size);
     packet->arrives_at = packet_arrival_time(to);
@@ -267,7 +270,7 @@ static void handle_reset(struct handle *handle) {
 
 /* Return the listener at the address that a socket connects to, or NULL. */
 static struct handle *handle_find_listener(const struct handle *handle) {
-    for (unsigned i = 0; i < MAX_HANDLES; i++) {
+    for (unsigned i = 0; i < handle_end; i++) {
         struct handle *listener = &handles[i];
 
         if (listener->kind != HANDLE_LISTENER)

@@ -96,6 +96,7 @@ static struct {
 } sim;
 
 static bool is_tracing;
+static bool prints_digests;
 static unsigned traced_key = ALL_KEYS; /* The trace omits the other keys. */
 
 /* Return the current time, including the time that this step has taken. */
@@ -180,6 +181,8 @@ static void digest_add(uint64_t target, const void *bytes, size_t size) {
     const uint64_t prime = UINT64_C(0x100000001B3);
     uint64_t digest = sim.digest;
 
+    if (!prints_digests)
+        return;
     digest = (digest ^ sim_time()) * prime;
     digest = (digest ^ target) * prime;
     for (size_t i = 0; i < size; i++)
