@@ -83,11 +83,11 @@ test_failure_eviction_return_and_promotion_are_logged(void **state) {
     check(!has_logged(NODE3, "full resync"), "node3 logged a full resync");
 }
 
-/* A node must truncate records that the cluster has moved on without. Those are
+/* A node must discard records that the cluster has moved on without. Those are
  * usually writes that were in flight when it failed, but such a moment is hard
  * to hit. Instead, we take records away from the other two nodes. Those
  * records were acknowledged, so the message is a warning. */
-static void test_truncation_is_logged(void **state) {
+static void test_discarded_records_are_logged(void **state) {
     (void)state;
     node_back_up_data(NODE1);
     node_back_up_data(NODE2);
@@ -107,8 +107,8 @@ static void test_truncation_is_logged(void **state) {
                "cannot write with two nodes");
 
     node_start(NODE3);
-    wait_for_log(NODE3, "warning truncating possibly acknowledged records that "
-                        "the leader does not have: partition=0 from=");
+    wait_for_log(NODE3, "warning partition 0 needs a full resync because its "
+                        "log has records that the leader lacks");
 }
 
 /* A restart begins a new epoch, so every replica passes through every state. */
@@ -135,7 +135,7 @@ int main(void) {
     const struct CMUnitTest tests[] = {
         logging_test(test_failure_eviction_return_and_promotion_are_logged),
 
-        logging_test(test_truncation_is_logged),
+        logging_test(test_discarded_records_are_logged),
         logging_test(test_partition_states_are_logged_only_with_debug),
     };
 

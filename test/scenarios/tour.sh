@@ -104,15 +104,15 @@ show_nodes $follower
 explain "In the source: peer_is_unreachable(), plan_evictions()"
 
 next_step "6. The node returns and catches up"
-explain "n$leader restarts as a learner. It discards any records that the new" \
-    "leaders do not have and fetches the ones that it missed. Then it is" \
-    "promoted to a replica and leads its partitions again."
+explain "n$leader restarts as a learner. It fetches the records that it" \
+    "missed, or the whole log if it has a record that the new leader lacks." \
+    "Then it is promoted to a replica and leads its partitions again."
 start_cluster_node "$leader"
 wait_until_ready "$leader"
 wait_until_rebalanced "$leader"
 wait_until_rebalanced $follower
 show_log $follower 'healthy again|adopted view'
-show_log "$leader" 'truncating|resync|^ready'
+show_log "$leader" 'resync|^ready'
 run curl "$(url $follower)/_nodes/greeting"
 show_nodes $follower
 explain "In the source: follower_send_fetch(), handle_fetch()," \

@@ -44,7 +44,7 @@ struct sent_messages {
     size_t offset;      /* How many bytes of that message have been sent. */
 
     /* For each partition, the FETCH messages of the latest epoch that have not
-     * been answered with TRUNCATE. */
+     * been answered with START. */
     struct open_fetches {
         uint64_t epoch;
         unsigned count;

@@ -158,16 +158,16 @@ static void append_record(struct log *log, uint64_t version) {
     buf_free(&encoded);
 }
 
-/* If RETRY crosses a FETCH, the follower gets two TRUNCATE messages. It may
+/* If RETRY crosses a FETCH, the follower gets two START messages. It may
  * have stored and acknowledged records in between. */
-static void test_second_truncate_removes_nothing(void **state) {
+static void test_second_start_discards_nothing(void **state) {
     static const struct replica_set replicas = {
         .epoch = 1, .count = 2, .slots = {1, 2}};
     static struct partition partition = {.replicas = &replicas};
     static struct node local_node = {.partitions = &partition,
                                      .partition_count = 1};
     struct conn link = {.kind = CONN_LINK_OUTBOUND};
-    struct message message = {.type = MESSAGE_TRUNCATE, .truncate.version = 1};
+    struct message message = {.type = MESSAGE_START, .start.version = 0};
     struct log *log = &partition.log;
     FILE *file = tmpfile();
 
@@ -175,23 +175,17 @@ static void test_second_truncate_removes_nothing(void **state) {
     node = &local_node;
     assert_non_null(file);
     log_init(log, 0, "log");
-    log->fd = fileno(file);
-    append_record(log, 1);
     partition.follower.state = FOLLOWER_HANDSHAKE;
     partition.follower.link = &link;
-    handle_truncate(&partition, &message);
+    handle_start(&partition, &message);
     assert_int_equal(partition.follower.state, FOLLOWER_STREAMING);
 
-    append_record(log, 2);
-    log->synced_version = 2;
-    handle_truncate(&partition, &message);
+    log->fd = fileno(file);
+    append_record(log, 1);
+    handle_start(&partition, &message);
+    assert_int_equal(log->last_version, 1);
 
-    /* A truncation would lower the synced version and then start a job. */
-    assert_int_equal(log->synced_version, 2);
-    assert_false(log->has_job);
-    assert_int_equal(log->last_version, 2);
-
-    /* The leader has gone back to version 1, so a new handshake is needed. */
+    /* The leader has gone back to the start, so a new handshake is needed. */
     assert_int_equal(partition.follower.state, FOLLOWER_IDLE);
     log_forget_records(log);
     fclose(file);
@@ -235,7 +229,7 @@ test_forwarded_write_with_a_corrupt_value_is_rejected(void **state) {
 
 /* A former leader may get newer records before it looks at its request
  * again. */
-static void test_truncated_write_is_not_acknowledged(void **state) {
+static void test_discarded_write_is_not_acknowledged(void **state) {
     static const struct replica_set replicas = {
         .epoch = 2, .count = 2, .slots = {1, 0}};
     static struct partition partition = {.replicas = &replicas};
@@ -265,8 +259,8 @@ int main(void) {
         cmocka_unit_test(test_record_with_the_highest_version_is_rejected),
         cmocka_unit_test(test_unknown_identity_state_is_rejected),
         cmocka_unit_test(test_unreadable_record_is_not_taken_for_committed),
-        cmocka_unit_test(test_second_truncate_removes_nothing),
-        cmocka_unit_test(test_truncated_write_is_not_acknowledged),
+        cmocka_unit_test(test_second_start_discards_nothing),
+        cmocka_unit_test(test_discarded_write_is_not_acknowledged),
         cmocka_unit_test(test_forwarded_write_with_a_corrupt_value_is_rejected),
     };
 
