@@ -69,7 +69,7 @@ static void http_add_seeds(struct slice unused) {
                   "GET /k" HOST_LINE "Range: bytes=-60\r\n\r\n");
     http_add_seed("PUT /a" HOST_LINE "\r\nPUT //./%ff" HOST_LINE "\r\n"
                   "GET /?list&limit=1&prefix=" HOST_LINE "\r\n"
-                  "GET /?list&cursor=8000000000000000" HOST_LINE "\r\n");
+                  "GET /?list HTTP/1.0\r\n\r\n");
     http_add_seed("OPTIONS /k" HOST_LINE "Origin: http://a\r\n"
                   "Access-Control-Request-Method: PUT\r\n"
                   "Access-Control-Request-Headers: if-match\r\n\r\n"

@@ -47,7 +47,7 @@ static void peer_send_input(struct slice input) {
     peer_send_request("PUT", LED_BY_PEER);
     peer_send_request("GET", LED_BY_PEER);
     peer_send_request("GET", COPIED_TO_NODE);
-    send_request("GET", "/?list&limit=2&cursor=c000000000000000");
+    send_request("GET", "/?list&limit=2");
 
     /* A peer can send a view in which this node has been removed. And peers are
      * trusted, so a well-formed message that violates the protocol may fail an

@@ -162,21 +162,21 @@ static void test_paths_are_reserved_however_encoded(void **state) {
     client_free(&c);
 }
 
-static void test_key_parameter_reaches_any_key(void **state) {
-    struct client c = client_make(shared_node->port);
-
+/* No URL could name these keys in a browser. */
+static void test_dot_keys_are_reserved(void **state) {
     (void)state;
-    expect_put(&c, "/%2E%2E", "1", 201);
-    expect_get(&c, "/?key=..&stale", 200);
-    expect_put(&c, "/?key=_health", "stored", 201);
-    expect_get(&c, "/?key=%5Fhealth", 200);
-    check(strcmp(c.body, "stored") == 0, "got %s", c.body);
-    expect_get(&c, "/_health", 200);
-    check(strcmp(c.body, "ok\n") == 0, "got %s", c.body);
-    expect_get(&c, "/?key=", 400);
-    expect_get(&c, "/?key=%", 400);
-    expect_get(&c, "/?list&key=a", 400);
-    client_free(&c);
+    CHECK_PIPELINE({
+        {"PUT /%2E", .content = "1", .status = 403},
+        {"POST /%2e%2E", .content = "1", .status = 403},
+        {"DELETE /.%2E", .status = 403},
+        {"GET /%2E%2E", .status = 404},
+    });
+}
+
+static void test_query_does_not_name_a_key(void **state) {
+    (void)state;
+    CHECK_EXCHANGE("PUT /?key={key}", .content = "1", .status = 403);
+    CHECK_EXCHANGE("GET /?key={key}", .status = 400);
 }
 
 int main(void) {
@@ -195,7 +195,8 @@ int main(void) {
         cmocka_unit_test(test_unknown_query_on_key_is_ignored),
         cmocka_unit_test(test_key_may_begin_with_underscore),
         cmocka_unit_test(test_paths_are_reserved_however_encoded),
-        cmocka_unit_test(test_key_parameter_reaches_any_key),
+        cmocka_unit_test(test_dot_keys_are_reserved),
+        cmocka_unit_test(test_query_does_not_name_a_key),
     };
 
     harness_init(300);

@@ -106,16 +106,15 @@ static double fetch_number(const struct server *node, const char *target,
     return number;
 }
 
-static double fetch_epoch(void) {
-    return fetch_number(nodes[0], "/_cluster_status", "\"epoch\"");
+static double fetch_view_number(void) {
+    return fetch_number(nodes[0], "/_cluster_status", "\"view\"");
 }
 
 /* A node that is too busy to send heartbeats is evicted, in a new view. */
-static void check_view_is_unchanged(double old_epoch) {
-    double epoch = fetch_epoch();
+static void check_view_is_unchanged(double old_view) {
+    double view = fetch_view_number();
 
-    check(epoch == old_epoch, "the epoch changed from %g to %g", old_epoch,
-          epoch);
+    check(view == old_view, "the view changed from %g to %g", old_view, view);
 }
 
 static void check_peak_memory_is_small(void) {
@@ -278,7 +277,7 @@ static void finish_transfers_among_small_requests(int expected_status) {
 static void test_concurrent_transfers_do_not_starve_others(void **state) {
     enum { UPLOADS = 30, FORWARDED_DOWNLOADS = 100 };
     const struct server *non_replica = find_non_replica(KEY_FIRST_CONCURRENT);
-    double epoch = fetch_epoch();
+    double view = fetch_view_number();
 
     (void)state;
     for (int i = 0; i < UPLOADS; i++)
@@ -296,7 +295,7 @@ static void test_concurrent_transfers_do_not_starve_others(void **state) {
         START_DOWNLOAD(.node = nodes[i / 2 % NODE_COUNT],
                        .key = KEY_FIRST_CONCURRENT + i, .size = medium_bytes);
     finish_transfers_among_small_requests(200);
-    check_view_is_unchanged(epoch);
+    check_view_is_unchanged(view);
 }
 
 /* The value is just too small to be split into chunks, so each forwarded
@@ -304,7 +303,7 @@ static void test_concurrent_transfers_do_not_starve_others(void **state) {
 static void test_burst_of_forwarded_reads_succeeds(void **state) {
     enum { REQUESTS = 600, CONNECTIONS = 300 };
     const struct server *non_replica = find_non_replica(KEY_FORWARDED);
-    double epoch = fetch_epoch();
+    double view = fetch_view_number();
     struct command_result statuses;
 
     (void)state;
@@ -319,7 +318,7 @@ static void test_burst_of_forwarded_reads_succeeds(void **state) {
         CONNECTIONS, non_replica->port, KEY_FORWARDED, REQUESTS);
     check(strcmp(statuses.out, "200\n") == 0, "got:\n%s%s", statuses.out,
           statuses.err);
-    check_view_is_unchanged(epoch);
+    check_view_is_unchanged(view);
 }
 
 /* ---- Failures */

@@ -112,21 +112,16 @@ static void wait_for_departure(int node) {
 
 /* ---- A cluster with etcd sidecars */
 
-/* List the sample keys in small pages, each from a different node. */
+/* List the sample keys through each node. */
 static void check_listing_is_complete(void) {
-    int ports[MAX_NODES];
-    size_t port_count = 0;
-    size_t page_count;
-
     for (int node = 0; node < MAX_NODES; node++) {
-        if (node_is_running(node))
-            ports[port_count++] = nodes[node]->port;
+        if (!node_is_running(node))
+            continue;
+        char *keys = list_keys(nodes[node]->port, "&prefix=sample/");
+        check(text_count(keys, "\n") == SAMPLE_KEYS,
+              "expected %d keys, got:\n%s", SAMPLE_KEYS, keys);
+        free(keys);
     }
-    char *keys = list_all_keys(ports, port_count, "&prefix=sample/&limit=7",
-                               NULL, &page_count);
-    check(text_count(keys, "\n") == SAMPLE_KEYS, "expected %d keys, got:\n%s",
-          SAMPLE_KEYS, keys);
-    free(keys);
 }
 
 static void test_removing_an_unknown_node_is_404(void **state) {

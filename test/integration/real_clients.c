@@ -15,14 +15,12 @@ static void skip_unless_works(const char *command, const char *name) {
 /* ---- Keys that clients are likely to alter */
 
 static const char *const awkward_keys[] = {
-    "etc/conf", "/etc/conf",  "//etc/conf",
-    "/",        "dir",        "dir/",
-    "b",        "a//b",       "a/../b",
-    "a/./b",    "../b",       "a/..",
-    "a\\..\\b", ".",          "..",
-    "...",      "%2E",        "_next/app.js",
-    "_ready",   "_nodes/b",   "?key=b",
-    "a+b c#d",  "[1-2]{a,b}", "caf\xc3\xa9\xff",
+    "etc/conf", "/etc/conf",    "//etc/conf", "/",
+    "dir",      "dir/",         "b",          "a//b",
+    "a/../b",   "a/./b",        "../b",       "a/..",
+    "a\\..\\b", "./",           "../",        "...",
+    "%2E",      "_next/app.js", "_ready/",    "/_nodes/b",
+    "?key=b",   "a+b c#d",      "[1-2]{a,b}", "caf\xc3\xa9\xff",
     "\t\n"};
 
 /* Start a node and store the awkward keys. Each value is a different number. */
@@ -32,10 +30,8 @@ static struct server *start_with_awkward_keys(const char *flags) {
 
     for (size_t i = 0; i < ARRAY_LEN(awkward_keys); i++) {
         const char *key = awkward_keys[i];
-        bool is_reserved =
-            strncmp(key, "_r", 2) == 0 || strncmp(key, "_no", 3) == 0;
         char target[MAX_PATH], value[16];
-        char *end = target + sprintf(target, is_reserved ? "/?key=" : "/");
+        char *end = target + sprintf(target, "/");
 
         for (; *key != '\0'; key++)
             end += sprintf(end, "%%%02x", (unsigned char)*key);
@@ -177,12 +173,9 @@ static void test_browser_uses_the_api_from_allowed_origin(void **state) {
     struct server *node = start_with_awkward_keys(flags);
     browser_run(
         &result, site, node,
-        "for (let next = '/?list&limit=7'; next;) {\n"
-        "  const page = await fetch(new URL(next, url))\n"
-        "  for (const line of (await page.text()).match(/.+/g))\n"
-        "    print(await (await fetch(url + line)).text())\n"
-        "  next = page.headers.get('Link')?.match(/<(.*)>/)[1]\n"
-        "}\n"
+        "const listing = await fetch(url + '?list')\n"
+        "for (const line of (await listing.text()).match(/.+/g))\n"
+        "  print(await (await fetch(url + line)).text())\n"
         "const call = (method, headers, body) =>\n"
         "  fetch(url + 'key', {method, headers, body})\n"
         "const put = await call('PUT', {'Content-Type': 'a/b'}, 'abc')\n"

@@ -62,7 +62,7 @@ static void test_cluster_status_describes_the_node(void **state) {
     struct client c = get_route("/_cluster_status");
 
     (void)state;
-    check_body_contains(&c, "{\"name\":\"node1\",\"epoch\":");
+    check_body_contains(&c, "{\"name\":\"node1\",\"view\":");
     check_body_contains(&c, "\"partitions\":16,\"moving\":0,"
                             "\"nodes\":[{\"name\":\"node1\",");
     check_body_contains(

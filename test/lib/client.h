@@ -3,7 +3,7 @@
  *
  * Most tests only need client_request() and client_request_text(). Tests of the
  * protocol itself send raw bytes with client_send() and then call
- * client_read_response(). Except for list_all_keys(), nothing here fails a
+ * client_read_response(). Except for list_keys(), nothing here fails a
  * test, so any thread may use a client of its own.
  */
 
@@ -199,9 +199,36 @@ static inline bool client_parse_headers(struct client *c) {
     return true;
 }
 
+/* Consume a response with a chunked body if the input holds all of it. */
+static inline enum response_parse_result
+client_parse_chunked(struct client *c, size_t headers_len) {
+    const char *next = c->input + c->input_offset + headers_len;
+    const char *end = c->input + c->input_len;
+
+    c->body = realloc_or_abort(c->body, (size_t)(end - next) + 1);
+    c->body_len = 0;
+    for (size_t size = 1; size > 0;) {
+        const char *line_end = memchr(next, '\n', (size_t)(end - next));
+        if (line_end == NULL)
+            return RESPONSE_INCOMPLETE;
+        size = (size_t)strtoul(next, NULL, 16);
+        const char *data = line_end + 1;
+        if ((size_t)(end - data) < size + strlen("\r\n"))
+            return RESPONSE_INCOMPLETE;
+        if (memcmp(data + size, "\r\n", strlen("\r\n")) != 0)
+            return RESPONSE_MALFORMED;
+        memcpy(c->body + c->body_len, data, size);
+        c->body_len += size;
+        next = data + size + strlen("\r\n");
+    }
+    c->body[c->body_len] = '\0';
+    c->input_offset = (size_t)(next - c->input);
+    return RESPONSE_COMPLETE;
+}
+
 /* Consume one response if the input holds all of it. Set `is_head` if the
- * request was HEAD, because that response has a length but no body. A body
- * without Content-Length counts as malformed: estoraje never sends one. */
+ * request was HEAD, because that response has a length but no body. A body that
+ * has no Content-Length and is not chunked counts as malformed. */
 static inline enum response_parse_result client_parse_response(struct client *c,
                                                                bool is_head) {
     size_t headers_len = client_headers_len(c);
@@ -218,6 +245,8 @@ static inline enum response_parse_result client_parse_response(struct client *c,
         c->status >= 200 && c->status != 204 && c->status != 304;
     if (status_has_body && !is_head) {
         char length[64];
+        if (strstr(c->headers, "Transfer-Encoding: chunked\r\n") != NULL)
+            return client_parse_chunked(c, headers_len);
         if (!client_header(c, "Content-Length", length, sizeof length))
             return RESPONSE_MALFORMED;
         body_len = (size_t)strtoul(length, NULL, 10);
@@ -302,51 +331,20 @@ static inline int request_status(int port, const char *method,
     return status;
 }
 
-/* The longest URL of a listing: a percent-encoded prefix and a cursor. */
+/* The longest URL of a listing, which has a percent-encoded prefix. */
 enum { MAX_LIST_TARGET = 4200 };
 
-/* Copy the URL of a listing's next page to `target`, which has room for
- * MAX_LIST_TARGET bytes. Return false if this was the last page. */
-static inline bool client_next_page(const struct client *c, char *target) {
-    char link[MAX_LIST_TARGET];
-
-    if (!client_header(c, "Link", link, sizeof link))
-        return false;
-    const char *url = link + 1;
-    const char *end = strstr(link, ">; rel=\"next\"");
-    check(link[0] == '<' && end != NULL && end > url, "bad Link: %s", link);
-    snprintf(target, MAX_LIST_TARGET, "%.*s", (int)(end - url), url);
-    return true;
-}
-
-/* Fetch every page of the listing "/?list" + `query`, using the given ports in
- * rotation. Call `after_page`, unless it is NULL, with the index of each page.
- * Return the concatenated pages, which the caller frees. */
-static inline char *list_all_keys(const int *ports, size_t port_count,
-                                  const char *query,
-                                  void (*after_page)(size_t page),
-                                  size_t *page_count) {
-    char target[MAX_LIST_TARGET];
+/* Return the body of the listing "/?list" + `query`. The caller frees it. */
+static inline char *list_keys(int port, const char *query) {
+    struct client c = client_make(port);
+    char target[MAX_LIST_TARGET + sizeof "/?list"];
     char *keys = NULL;
-    size_t len = 0;
-    size_t page = 0;
-    bool has_more = true;
 
     snprintf(target, sizeof target, "/?list%s", query);
-    for (; has_more; page++) {
-        struct client c = client_make(ports[page % port_count]);
-        int status = client_request_text(&c, "GET", target, NULL);
-
-        check(status == 200, "GET %s: %d %s", target, status, c.body);
-        keys = realloc_or_abort(keys, len + c.body_len + 1);
-        memcpy(keys + len, c.body, c.body_len + 1);
-        len += c.body_len;
-        has_more = client_next_page(&c, target);
-        client_free(&c);
-        if (after_page != NULL)
-            after_page(page);
-    }
-    *page_count = page;
+    int status = client_request_text(&c, "GET", target, NULL);
+    check(status == 200, "GET %s: got status %d", target, status);
+    string_assign(&keys, c.body, c.body_len);
+    client_free(&c);
     return keys;
 }
 

@@ -214,10 +214,12 @@ static inline void delivery_check_conventions(const struct delivery *d,
                                               bool is_head) {
     const struct client *c = &d->client;
     bool needs_length = c->status != 204 && c->status != 304;
+    bool has_length = response_has_header(c, "Content-Length") ||
+                      response_has_header(c, "Transfer-Encoding");
     bool needs_allow = c->status == 405;
     char date[MAX_HEADER_VALUE] = "";
 
-    check_delivery(d, response_has_header(c, "Content-Length") == needs_length,
+    check_delivery(d, has_length == needs_length,
                    "Content-Length is missing or not allowed");
     check_delivery(d, !needs_allow || response_has_header(c, "Allow"),
                    "Allow is missing");

@@ -66,10 +66,10 @@ check_allowed_site() {
     page_satisfies "(async () => {
         const part = await fetch('$STORE/greeting',
             {headers: {Range: 'bytes=0-2'}});
-        const page = await fetch('$STORE/?list&limit=1');
+        const keys = await (await fetch('$STORE/?list&prefix=gr')).text();
         const deletion = await fetch('$STORE/greeting', {method: 'DELETE'});
         return part.headers.get('Content-Range') == 'bytes 0-2/7' &&
-            page.headers.has('Link') && deletion.status == 204;
+            keys.trim() == 'greeting' && deletion.status == 204;
     })()" || fail "a script from an allowed site cannot use the whole API"
 }
 

@@ -141,7 +141,7 @@ static void test_unreadable_record_is_not_taken_for_committed(void **state) {
     log_init(&log, 0, "log"); /* It has no file, so every read fails. */
     record_encode(&encoded, &record);
     log_index_record(&log, &record);
-    request.target.hash = key_hash(record.key);
+    request.hash = key_hash(record.key);
     read_evaluate(&log, &request);
     assert_int_equal(request.outcome.version, record.version);
     log_forget_records(&log);
