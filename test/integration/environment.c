@@ -262,6 +262,17 @@ static void test_file_size_limit_does_not_kill_the_node(void **state) {
     server_stop(node);
 }
 
+/* ---- Other systems */
+
+static void test_refused_file_limit_is_noticed(void **state) {
+    struct server *node = server_new_on_macos("node");
+
+    (void)state;
+    server_start(node);
+    assert_int_equal(server_wait_exit(node, TIMEOUT_MS), EXIT_FAILURE);
+    check(server_log_contains(node, "ulimit -n is 256"), "no explanation");
+}
+
 int main(void) {
     const struct CMUnitTest tests[] = {
         isolated_test(test_unread_log_pipe_does_not_block_the_node),
@@ -275,6 +286,7 @@ int main(void) {
         isolated_test(test_listing_accepts_a_form_encoded_prefix),
         isolated_test(test_cluster_ignores_wall_clock_and_environment),
         isolated_test(test_file_size_limit_does_not_kill_the_node),
+        isolated_test(test_refused_file_limit_is_noticed),
     };
 
     harness_init(300);

@@ -18,6 +18,7 @@
 #include <stdbool.h>
 #include <stdint.h>
 #include <stdlib.h>
+#include <sys/resource.h>
 #include <sys/socket.h>
 #include <sys/statvfs.h>
 #include <sys/syscall.h>
@@ -109,6 +110,14 @@ int poll(struct pollfd *fds, nfds_t count, int timeout_ms) {
     if (is_starved)
         nanosleep(&cpu_wait, NULL);
     return result;
+}
+
+int setrlimit(int resource, const struct rlimit *limit) {
+    if (getenv("IMITATE_MACOS") != NULL) {
+        errno = EINVAL;
+        return -1;
+    }
+    return (int)syscall(SYS_prlimit64, 0, resource, limit, NULL);
 }
 
 int open(const char *path, int flags, ...) {

@@ -13,6 +13,7 @@
 #define TEST_FAULTS_H
 
 #include "harness.h"
+#include "wrapped.h"
 
 /* The names of the marker files that faults.c looks for. */
 #define FAULT_SLOW_SYNC      "slow-sync"      /* fsync() takes 3 seconds. */
@@ -46,6 +47,18 @@ static inline const char *faults_wrapper(int clock_speed) {
              "ASAN_OPTIONS=verify_asan_link_order=0",
              clock_speed, library);
     return wrapper;
+}
+
+/* Create a node whose system calls behave as they can on macOS: setrlimit()
+ * fails, and poll() adds POLLHUP as soon as the other side has finished sending.
+ * The node starts with a soft limit of 256 file descriptors. */
+static inline struct server *server_new_on_macos(const char *name) {
+    char wrapper[MAX_COMMAND];
+
+    snprintf(wrapper, sizeof wrapper,
+             "sh -c 'ulimit -Sn 256 && exec \"$@\"' sh env IMITATE_MACOS=1 %s",
+             faults_wrapper(NORMAL_CLOCK_SPEED));
+    return server_new_wrapped(name, wrapper);
 }
 
 static inline void fault_enable(const struct server *node, const char *fault) {
