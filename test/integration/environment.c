@@ -269,8 +269,28 @@ static void test_refused_file_limit_is_noticed(void **state) {
 
     (void)state;
     server_start(node);
-    assert_int_equal(server_wait_exit(node, TIMEOUT_MS), EXIT_FAILURE);
-    check(server_log_contains(node, "ulimit -n is 256"), "no explanation");
+    server_wait_log(node, "ulimit -n is 256");
+    assert_int_equal(process_wait(node->pid, TIMEOUT_MS), EXIT_FAILURE);
+    node->pid = 0;
+}
+
+/* The node is paused, so that it sees the request and its end together. */
+static void test_early_pollhup_does_not_lose_a_request(void **state) {
+    const char *request = "GET /key HTTP/1.1\r\nHost: h\r\n\r\n";
+    struct server *node = server_new_on_macos("node");
+    struct client c = client_make(node->port);
+
+    (void)state;
+    server_add_args(node, "-partitions 4");
+    server_start_and_wait(node);
+    check_request(&c, "PUT", "/key", "value", 201);
+    server_pause(node);
+    assert_true(client_send(&c, request, strlen(request)));
+    shutdown(c.fd, SHUT_WR);
+    server_resume(node);
+    assert_int_equal(client_read_response(&c, false), 200);
+    client_free(&c);
+    server_stop(node);
 }
 
 int main(void) {
@@ -287,6 +307,7 @@ int main(void) {
         isolated_test(test_cluster_ignores_wall_clock_and_environment),
         isolated_test(test_file_size_limit_does_not_kill_the_node),
         isolated_test(test_refused_file_limit_is_noticed),
+        isolated_test(test_early_pollhup_does_not_lose_a_request),
     };
 
     harness_init(300);

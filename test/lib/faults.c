@@ -98,6 +98,20 @@ static struct timespec timespec_from_ms(long ms) {
                              .tv_nsec = ms % 1000 * NS_PER_MS};
 }
 
+/* Report POLLHUP for each readable socket whose peer has finished sending. */
+static void poll_add_hangups(struct pollfd *fds, nfds_t count) {
+    enum { LINUX_POLLRDHUP = 0x2000 };
+    struct timespec no_wait = {0};
+
+    for (nfds_t i = 0; i < count; i++) {
+        struct pollfd probe = {.fd = fds[i].fd, .events = LINUX_POLLRDHUP};
+
+        if ((fds[i].revents & POLLIN) &&
+            syscall(SYS_ppoll, &probe, 1, &no_wait, NULL, 0) == 1)
+            fds[i].revents = POLLIN | POLLHUP;
+    }
+}
+
 /* A process that is short of CPU runs long after it has become runnable. */
 int poll(struct pollfd *fds, nfds_t count, int timeout_ms) {
     struct timespec timeout = timespec_from_ms(timeout_ms);
@@ -107,6 +121,8 @@ int poll(struct pollfd *fds, nfds_t count, int timeout_ms) {
     bool is_starved = count > 1 && marker_exists("little-cpu");
     int result = (int)syscall(SYS_ppoll, fds, count,
                               timeout_ms >= 0 ? &timeout : NULL, NULL, 0);
+    if (getenv("IMITATE_MACOS") != NULL)
+        poll_add_hangups(fds, count);
     if (is_starved)
         nanosleep(&cpu_wait, NULL);
     return result;
