@@ -61,6 +61,7 @@ browser_set_width 800
 browser_open "http://alice:secret@$(url $PROXY_MACHINE)/store/_ring"
 wait_for_text "As seen by n1: $PARTITIONS partitions, 0 under-replicated"
 wait_for_text "n3.Ready.[0-9]+.$FIXED_KEY_COUNT.2[0-9.]+ KB"
+wait_for_text "n1.Ready[^n]*n2.Ready[^n]*n3.Ready"
 wait_for_arcs 0 "$RED"
 head -c 2500000 /dev/zero >"$dir/large"
 expect_status 201 -T "$dir/large" "$(url 1)/large"

@@ -196,16 +196,21 @@ cluster_run() {
     wait
 }
 
-# Print /_cluster_status from the first node that responds, with one line per
-# node and without the long list of each partition's replicas.
+# print_status JSON
+# Print one line per node, sorted by name, and omit the long list of each
+# partition's replicas.
+print_status() {
+    echo "${1%%\[*}["
+    printf '%s\n' "${1#*\[}" | grep -o '{[^}]*}' | sort |
+        sed -e 's/^/  /' -e '$!s/$/,/'
+    echo "]}"
+}
+
+# Print /_cluster_status from the first node that responds.
 cluster_status() {
     for node in $NODES; do
         if json=$(curl --fail "$(node_url "$node")/_cluster_status"); then
-            printf '%s\n' "$json" | awk '{
-                sub(/,"replica_sets".*/, "}")
-                gsub(/\{"name":"[^"]*","host"/, "\n  &")
-                print
-            }'
+            print_status "$json"
             return
         fi
     done
