@@ -67,12 +67,6 @@ pass-%: build/test/% build/asan/estoraje
 test-%: build/test/% build/asan/estoraje need-test need-proc
 	@$(RUN)
 
-# The sanitizers and the harness both read /proc, which a new chroot lacks.
-need-proc:
-	@test -d /proc/self || \
-	    { echo 'The tests need /proc. Run: mount -t proc proc /proc'; exit 1; }
-.PHONY: need-proc
-
 RUN = ESTORAJE=$(CURDIR)/build/asan/estoraje \
     LSAN_OPTIONS=suppressions=$(CURDIR)/test/lib/lsan.supp:print_suppressions=0 \
     $(WITH_$*) $(NO_ASLR) $<
@@ -149,13 +143,13 @@ new hint: puzzle ; @:
 # Scenarios, the tour and the benchmark, which use the optimized build
 # ---------------------------------------------------------------------------
 
-scenarios: need-scenarios estoraje ## Test failures and operations on a real cluster (names="...")
+scenarios: need-proc need-scenarios estoraje ## Test failures and operations on a real cluster (names="...")
 	@test/tools/scenarios.sh $(names)
 
-tour: need-cluster estoraje ## Watch a cluster at work, with explanations (three minutes)
+tour: need-proc need-cluster estoraje ## Watch a cluster at work, with explanations (three minutes)
 	@test/scenarios/tour.sh
 
-bench: need-bench estoraje ## Run the benchmarks (rows="..."; see bench/bench.sh)
+bench: need-proc need-bench estoraje ## Run the benchmarks (rows="..."; see bench/bench.sh)
 	@bench/bench.sh
 
 # ---------------------------------------------------------------------------
@@ -198,6 +192,10 @@ check-size: ## Report the size of each chapter and enforce the limits
 # if it cannot. The arguments have the form COMMAND:PACKAGE or HEADER:PACKAGE.
 CLUSTER = $(firstword $(CC)):gcc stdio.h:libc6-dev etcd:etcd-server curl:curl
 
+# The tests, the tour and the benchmark read Linux's /proc.
+need-proc:
+	@test -e /proc/self/stat || { echo 'This target needs Linux with /proc.' \
+	    'In a chroot, run: mount -t proc proc /proc'; exit 1; }
 need-cluster: ; @test/tools/need.sh $(CLUSTER)
 need-test: ; @test/tools/need.sh $(CLUSTER) cmocka.h:libcmocka-dev
 need-scenarios: ; @test/tools/need.sh $(CLUSTER) etcdctl:etcd-client \
@@ -211,7 +209,7 @@ need-check: need-test
 	    clang-format:clang-format
 
 clean: ## Delete everything that was built
-	rm -rf estoraje build
+	rm -rf estoraje estoraje.dSYM build
 
 help: ## Print this list
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1	\2/p' Makefile | expand -t 22
@@ -219,6 +217,7 @@ help: ## Print this list
 .PHONY: install start run restart status stop clear
 .PHONY: test mutants fuzz puzzle new hint
 .PHONY: scenarios tour bench check $(CHECKS) check-size clean help
-.PHONY: need-cluster need-test need-scenarios need-fuzz need-bench need-check
+.PHONY: need-proc need-cluster need-test need-scenarios need-fuzz need-bench
+.PHONY: need-check
 .DELETE_ON_ERROR:
 .SECONDARY:

@@ -53,13 +53,15 @@ node_url() { echo "http://127.0.0.1:$(client_port "$1")"; }
 node_pid() { cat "data/node$1.pid" 2>/dev/null; }
 
 # The process ID in the file may have been reused by another program, so we
-# also look for the node's data directory in the command line. That needs /proc,
-# which a chroot may lack.
+# also look for the node's data directory in the command line. Linux has that
+# in /proc, and other systems have ps. In a chroot, neither may work.
 is_running() {
     pid=$(node_pid "$1")
     [ -n "$pid" ] || return
     if [ -d /proc/self ]; then
         tr '\0' ' ' 2>/dev/null <"/proc/$pid/cmdline" | grep -qF "$DATA/node$1 "
+    elif ps -p $$ >/dev/null 2>&1; then
+        ps -ww -p "$pid" -o args= | grep -qF "$DATA/node$1 "
     else
         kill -0 "$pid" 2>/dev/null
     fi
@@ -82,17 +84,18 @@ is_sidecar_running() {
     fi
 }
 
-# setsid and nohup protect the node from the terminal's signals.
-start_node() {
-    detach=$(command -v setsid || command -v nohup)
+# To keep the terminal's signals away, the node gets a session of its own. macOS
+# has no setsid, so there it gets a process group of its own.
+start_node() (
+    detach=$(command -v setsid) || set -m
     founders="node1=$(etcd_peer_url 1),node2=$(etcd_peer_url 2)"
     founders="$founders,node3=$(etcd_peer_url 3)"
-    "$detach" ./estoraje -name "node$1" \
+    $detach ./estoraje -name "node$1" \
         -port "$(client_port "$1")" -peerPort "$(peer_port "$1")" \
         -dataPath "$DATA/node$1" -initialCluster "$founders" \
         </dev/null >>"data/node$1.log" 2>&1 &
     echo $! >"data/node$1.pid"
-}
+)
 
 # wait_until_ready NODE DEADLINE
 # Fail if the node exits or the deadline passes.

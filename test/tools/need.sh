@@ -33,7 +33,12 @@ find_missing() {
 
 exit_with_instructions() {
     echo "These are required but not installed:$missing" >&2
-    echo "On Debian or Ubuntu, run as root: apt-get install$packages" >&2
+    if [ "$(uname)" = Darwin ]; then
+        echo "Run xcode-select --install for a compiler, and install the" \
+            "rest with Homebrew, as in: brew install etcd" >&2
+    else
+        echo "On Debian or Ubuntu, run as root: apt-get install$packages" >&2
+    fi
     exit 1
 }
 
