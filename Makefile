@@ -4,11 +4,19 @@
 CFLAGS ?= -O2 -g
 PREFIX ?= /usr/local
 
+# Ask for POSIX.1-2008 with its XSI option, which has setrlimit() and SIGXFSZ,
+# and for 64-bit file offsets and times even on a 32-bit machine.
+POSIX      = -D_XOPEN_SOURCE=700
+WIDE_TYPES = -D_FILE_OFFSET_BITS=64 -D_TIME_BITS=64
+ifeq ($(shell getconf LONG_BIT 2>/dev/null),32)
+POSIX += $(WIDE_TYPES)
+endif
+
 # ALWAYS holds the flags that apply even if the user overrides CFLAGS. Warnings
 # are errors only in `make check`, so that a compiler with new warnings can
 # still build the program.
 WARNINGS = -pedantic -Wall -Wextra -Wshadow -Wconversion
-ALWAYS   = -std=c11 -D_POSIX_C_SOURCE=200809L -pthread $(WARNINGS)
+ALWAYS   = -std=c11 $(POSIX) -pthread $(WARNINGS)
 COMPILE  = $(CC) $(ALWAYS) $(CPPFLAGS) $(CFLAGS) $(SANITIZE) $(LDFLAGS)
 PROGRAM  = estoraje.c ring.c ring.h
 
@@ -181,6 +189,24 @@ check-cppcheck:
 	    cppcheck --enable=warning,performance,portability --std=c11 --quiet \
 	    --inline-suppr --error-exitcode=1 estoraje.c ring.c; fi
 
+# zig comes with the C headers of all these systems. If it is not installed, but
+# micromamba is, we fetch it from conda-forge into build/zig.
+SYSTEMS = aarch64-macos x86_64-freebsd x86_64-netbsd arm-linux-gnueabihf \
+    s390x-linux-gnu
+ZIG = $(shell command -v zig || echo build/zig/bin/zig)
+
+check-portable: $(ZIG) ## Compile for macOS, the BSDs, 32-bit ARM and s390x
+	@mkdir -p build/check
+	for system in $(SYSTEMS); do for file in estoraje.c ring.c; do \
+	    $(ZIG) cc -target $$system $(ALWAYS) $(WIDE_TYPES) -Werror -c \
+	    -o build/check/$$system.o $$file || exit; \
+	done; done
+
+build/zig/bin/zig:
+	@command -v micromamba >/dev/null || { echo 'This target needs zig 0.15' \
+	    'or later, or micromamba to fetch it. Install one of them.'; exit 1; }
+	micromamba create -q -y -p "$(CURDIR)/build/zig" -c conda-forge zig
+
 check-size: ## Report the size of each chapter and enforce the limits
 	@test/tools/size.sh
 
@@ -216,7 +242,8 @@ help: ## Print this list
 
 .PHONY: install start run restart status stop clear
 .PHONY: test mutants fuzz puzzle new hint
-.PHONY: scenarios tour bench check $(CHECKS) check-size clean help
+.PHONY: scenarios tour bench check $(CHECKS) check-portable check-size
+.PHONY: clean help
 .PHONY: need-proc need-cluster need-test need-scenarios need-fuzz need-bench
 .PHONY: need-check
 .DELETE_ON_ERROR:

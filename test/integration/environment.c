@@ -2,8 +2,6 @@
  * addresses, its clock and its environment variables. If it cannot work, it
  * must say so at startup. */
 
-#define _XOPEN_SOURCE 700 /* For pseudoterminals. */
-
 #include "../lib/faults.h"
 #include "../lib/harness.h"
 #include "../lib/wrapped.h"
