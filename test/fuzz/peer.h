@@ -101,7 +101,7 @@ static struct buf peer_begin_seed(void) {
     static const uint8_t report[] = "0 0 0 1 100 ";
     struct buf seed = {0};
 
-    peer_add(&seed, MESSAGE_HELLO, LINK_DATA, FIRST_VIEW,
+    peer_add(&seed, MESSAGE_HELLO, 0, FIRST_VIEW,
              ARGS(PEER_ID, node->self.incarnation, cluster_token()),
              empty_slice);
     peer_add(&seed, MESSAGE_HEARTBEAT_REPLY, 0, 0,
