@@ -11,6 +11,7 @@ enum fault_kind {
     FAULT_POWER_FAILURE,
     FAULT_PAUSE,
     FAULT_BLOCK_ROUTES,
+    FAULT_REJECT_LINKS,
     FAULT_BREAK_CONNECTIONS,
     FAULT_SLOW_LEARNER,
     FAULT_ETCD,
@@ -118,6 +119,20 @@ static void fault_block_routes(const struct fault *fault) {
         trace("fault: %s and %s cannot reach each other for %.3f s",
               fault->host->name, fault->other->name, fault_seconds(fault));
         network_block(fault->host->index, fault->other->index, fault->until);
+    }
+}
+
+/* Reset all links of a host and refuse new ones, although its node runs. */
+static void fault_reject_links(const struct fault *fault) {
+    trace("fault: a firewall on %s rejects its links for %.3f s",
+          fault->host->name, fault_seconds(fault));
+    rejects_until[fault->host->index] = fault->until;
+    for (unsigned i = 0; i < MAX_HANDLES; i++) {
+        struct handle *handle = &handles[i];
+
+        if (handle->kind == HANDLE_SOCKET && handle->peer != NULL &&
+            handle_is_rejected(handle))
+            handle_reset(handle);
     }
 }
 
@@ -397,6 +412,7 @@ static void (*const fault_functions[FAULT_KIND_COUNT])(const struct fault *) = {
     [FAULT_POWER_FAILURE] = fault_power_failure,
     [FAULT_PAUSE] = fault_pause,
     [FAULT_BLOCK_ROUTES] = fault_block_routes,
+    [FAULT_REJECT_LINKS] = fault_reject_links,
     [FAULT_BREAK_CONNECTIONS] = fault_break_connections,
     [FAULT_SLOW_LEARNER] = fault_slow_learner,
     [FAULT_ETCD] = fault_etcd,

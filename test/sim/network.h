@@ -79,6 +79,9 @@ static unsigned handle_end; /* This run has used no handle from here on. */
 /* The route from one machine to another is blocked until this time. */
 static uint64_t blocked_until[MACHINE_COUNT][MACHINE_COUNT];
 
+/* Until this time, a firewall on the host rejects all links to and from it. */
+static uint64_t rejects_until[HOST_COUNT];
+
 /* The other hosts can send to a host only slowly until the given time. */
 static struct slow_link {
     uint64_t until, time_per_byte;
@@ -138,6 +141,7 @@ static void network_block(unsigned a, unsigned b, uint64_t until) {
 /* Unblock all routes, and restore the speed of all links. */
 static void network_heal(void) {
     memset(blocked_until, 0, sizeof blocked_until);
+    memset(rejects_until, 0, sizeof rejects_until);
     memset(slow_links, 0, sizeof slow_links);
 }
 
@@ -268,8 +272,17 @@ static void handle_reset(struct handle *handle) {
     packet_signal(handle, PACKET_RESET);
 }
 
+static bool handle_is_rejected(const struct handle *handle) {
+    if (!handle_is_between_hosts(handle) || !handle_is_link(handle))
+        return false;
+    return sim_time() < later_of(rejects_until[handle->machine],
+                                 rejects_until[handle->remote_machine]);
+}
+
 /* Return the listener at the address that a socket connects to, or NULL. */
 static struct handle *handle_find_listener(const struct handle *handle) {
+    if (handle_is_rejected(handle))
+        return NULL;
     for (unsigned i = 0; i < handle_end; i++) {
         struct handle *listener = &handles[i];
 

@@ -12,7 +12,7 @@
 
 #include <cmocka.h>
 
-/* We are in slot 0, and the node in slot 2 has exited. */
+/* We are in slot 0, and the node in slot 2 is unreachable. */
 static const struct replica_set without_us = {7, 2, {1, 2}};
 static const struct replica_set led_by_us = {8, 3, {0, 1, 2}};
 
@@ -24,7 +24,8 @@ static int set_up_started_node(void **state) {
     node = &local_node;
     node->view = &view;
     node->cluster.replication_factor = 3;
-    node->peers[2].has_exited = true;
+    node->runtime = 2 * PEER_TIMEOUT_MS;
+    node->peers[1].last_heard_runtime = node->runtime;
     return 0;
 }
 

@@ -80,7 +80,7 @@ static void test_restarted_member_avoids_a_newcomers_port(void **state) {
     self->runs_etcd = true;
     node->self = *self;
     node->self.etcd_port = 0;
-    node->peers[OUR_SLOT].has_exited = true;
+    node->runtime = 2 * PEER_TIMEOUT_MS; /* The peers are unreachable. */
     assert_int_equal(propose_own_entry(OUR_SLOT)->etcd_port, occupied_port);
 
     node->my_slot = OUR_SLOT;
@@ -97,7 +97,7 @@ static unsigned join_at_address_of_dead_member(const char *name) {
     struct member *dead = add_member(0, "old", occupied_port);
 
     dead->runs_etcd = true;
-    node->peers[0].has_exited = true;
+    node->runtime = 2 * PEER_TIMEOUT_MS; /* The peers are unreachable. */
     node->self = *dead;
     node->self.directory_id = 99;
     strcpy(node->self.name, name);
@@ -138,7 +138,7 @@ static void test_member_without_the_etcd_program_leaves_etcd(void **state) {
     (void)state;
     self->runs_etcd = true;
     node->self = *self;
-    node->peers[OUR_SLOT].has_exited = true;
+    node->runtime = 2 * PEER_TIMEOUT_MS; /* The peers are unreachable. */
     node->sidecar.can_run = false;
 
     const struct member *entry = propose_own_entry(OUR_SLOT);
