@@ -24,6 +24,7 @@ static int set_up_leader(void **state) {
     memset(node, 0, sizeof *node);
     node->partitions = &partition;
     node->partition_count = 1;
+    node->loop.step_deadline = UINT64_MAX;
     partition = (struct partition){.replicas = &only_us,
                                    .state = PARTITION_ACTIVE,
                                    .is_log_verified = true};
