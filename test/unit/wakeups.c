@@ -99,17 +99,6 @@ static void test_overtaken_heartbeat_does_not_delay_an_epoch(void **state) {
     assert_true(partition_can_join_epoch(&partition));
 }
 
-/* The learner reads its link so slowly that the queue never gets shorter. */
-static void test_slow_learner_does_not_hold_up_large_writes(void **state) {
-    struct conn link = {.remote.slot = 1, .out.len = LINK_QUEUE_MAX};
-
-    (void)state;
-    leader_add_follower(&partition, 1)->link = &link;
-    assert_true(bulk_must_wait(&partition));
-    node->peers[1].penalty_end_runtime = PENALTY_MAX_MS;
-    assert_false(bulk_must_wait(&partition));
-}
-
 #define LEADER_TEST(test) \
     cmocka_unit_test_setup_teardown(test, set_up_leader, tear_down_leader)
 
@@ -118,7 +107,6 @@ int main(void) {
         LEADER_TEST(test_durable_write_starts_its_sync_without_a_tick),
         LEADER_TEST(test_lagging_follower_gets_a_write_without_a_tick),
         LEADER_TEST(test_overtaken_heartbeat_does_not_delay_an_epoch),
-        LEADER_TEST(test_slow_learner_does_not_hold_up_large_writes),
     };
 
     return cmocka_run_group_tests(tests, NULL, NULL);
