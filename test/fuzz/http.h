@@ -57,7 +57,7 @@ static void http_add_seed(const char *requests) {
 static void http_add_seeds(struct slice unused) {
     (void)unused;
     http_add_seed("PUT /k" HOST_LINE "Content-Type: a/b\r\n"
-                  "Content-Length: 5\r\n\r\nhello"
+                  "TTL: 1\r\nContent-Length: 5\r\n\r\nhello"
                   "GET /k?stale" HOST_LINE "Range: bytes=1-2\r\n"
                   "If-Range: " FIRST_ETAG "\r\n\r\n"
                   "HEAD /k" HOST_LINE "If-None-Match: W/" FIRST_ETAG "\r\n\r\n"

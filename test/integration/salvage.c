@@ -125,8 +125,8 @@ static void test_records_after_corrupt_ones_are_kept(void **state) {
     corrupt_text(node, "first");
     corrupt_text(node, "middle-value");
 
-    /* The first record has a header of 32 bytes, a key and a value. */
-    check_report(salvage(node), "000.log: dropped 48 bytes at offset 64\n");
+    /* The first record has a header of 36 bytes, a key and a value. */
+    check_report(salvage(node), "000.log: dropped 52 bytes at offset 64\n");
     standalone_start(node);
     check_value(node, "/middle", "middle-again");
     check_value(node, "/last", "last-value");

@@ -129,7 +129,7 @@ static void test_every_response_has_cors_headers(void **state) {
         check_header(&c, "Vary", "Origin");
         check_header(&c, "Access-Control-Allow-Origin", LISTED);
         check_header(&c, "Access-Control-Expose-Headers",
-                     "Content-Range, ETag, Retry-After");
+                     "Content-Range, ETag, Retry-After, TTL");
     }
     client_free(&c);
 }

@@ -26,7 +26,7 @@
 #include <unistd.h>
 
 #define SLOW_SYNC_SECONDS  3
-#define SMALL_WRITE_BYTES  60
+#define SMALL_WRITE_BYTES  64
 #define MTU_BYTES          1400
 #define MAX_FDS            1024
 #define CPU_WAIT_MS        700

@@ -153,7 +153,8 @@ static void append_record(struct log *log, uint64_t version) {
     struct buf encoded = {0};
 
     record_encode(&encoded, &record);
-    record_set_version(&record, version);
+    record.version = version;
+    record_stamp(&record);
     assert_int_equal(log_append(log, &record), 0);
     buf_free(&encoded);
 }
