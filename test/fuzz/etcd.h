@@ -55,7 +55,7 @@ static void etcd_format_response(struct buf *out, struct slice view_text) {
 static void etcd_respond_with_view(struct slice view_text) {
     struct buf response = {0};
 
-    if (node->flags.join != NULL && node->etcd.server_count == 0)
+    if (node->flags.join != NULL && node->etcd.seeds.count == 0)
         etcd_respond(slice_of(URLS_RESPONSE));
     etcd_format_response(&response, view_text);
     etcd_respond(buf_slice(&response));
@@ -66,15 +66,15 @@ static void etcd_respond_with_view(struct slice view_text) {
 #define SAMPLE_SETS "10 0 1\n10 1 0\n10 0\n10 1\n"
 
 /* Return a view in which this node has slot 0. A peer has slot 1, unless
- * `peer_status` is NULL. Both nodes run etcd, unless the generation is 0. */
+ * `peer_status` is NULL. Both nodes run etcd, unless etcd is external. */
 static struct slice sample_view(unsigned number, unsigned generation,
                                 const char *peer_status,
                                 const char *replica_sets) {
     struct buf text = {0};
-    bool runs_etcd = generation != 0;
+    bool runs_etcd = generation != GENERATION_EXTERNAL;
 
-    buf_printf(&text, "estoraje 3 %" PRIx64 " 2 3 2 %d %u\ngeneration %u\n",
-               node->cluster.id, PARTITION_COUNT, number, generation);
+    buf_printf(&text, "estoraje %d %" PRIx64 " %" PRIx64 " 2 3 2 %d 0 %u %u\n",
+               DISK_FORMAT, node->cluster.id, node->cluster.lineage, PARTITION_COUNT, generation, number);
     buf_printf(&text,
                "node 0 %" PRIx64 " %" PRIx64
                " node1 127.0.0.1 8000 9000 a Ready 2379 %d\n",
@@ -143,7 +143,7 @@ static void view_fuzz(struct slice input) {
 static void add_sample_views(struct buf *seed,
                              void (*add)(struct buf *, struct slice)) {
     const struct slice views[] = {
-        sample_view(10, 0, "Ready", SAMPLE_SETS),
+        sample_view(10, GENERATION_EXTERNAL, "Ready", SAMPLE_SETS),
         sample_view(11, 11, "Ready", SAMPLE_SETS),
         sample_view(12, 11, "Ready", SAMPLE_SETS),
         sample_view(13, 11, "Leaving", SAMPLE_SETS),

@@ -13,7 +13,8 @@ enum { LED_BY_NODE, LED_BY_PEER, COPIED_TO_PEER, COPIED_TO_NODE };
 static void peer_start_node(void) {
     start_cluster_node(START_EXTERNAL);
     run_ticks(1);
-    etcd_respond_with_view(sample_view(FIRST_VIEW, 0, "Ready", SAMPLE_SETS));
+    etcd_respond_with_view(
+        sample_view(FIRST_VIEW, GENERATION_EXTERNAL, "Ready", SAMPLE_SETS));
     if (node->my_slot == NO_SLOT)
         fuzz_fail("the node has not adopted the sample view");
 }
@@ -184,7 +185,7 @@ static void peer_add_seeds(struct slice unused) {
     peer_add(&seed, MESSAGE_HEARTBEAT, 0, 0, ARGS(machine.now_ms, FIRST_VIEW),
              empty_slice);
     peer_add(&seed, MESSAGE_VIEW, 0, FIRST_VIEW + 1, ARGS(0),
-             sample_view(FIRST_VIEW + 1, 0, "Ready",
+             sample_view(FIRST_VIEW + 1, GENERATION_EXTERNAL, "Ready",
                          "11 1 0\n10 1 0\n10 0\n10 1\n"));
     add_seed(&seed);
 }

@@ -74,7 +74,7 @@ static void test_cluster_flags_exclude_each_other(void **state) {
 static void test_founder_must_be_listed_in_initial_cluster(void **state) {
     (void)state;
     check_usage_error("-initialCluster other=http://127.0.0.1:9", "-join");
-    check_usage_error("-add", "-initialCluster");
+    check_usage_error("-add", "unknown option");
 }
 
 /* Standard error is a file here, and the shell writes to it after the node. */
@@ -100,7 +100,7 @@ static void check_contains_all(const char *text, const char *const *words,
 static void check_help(const char *flag) {
     static const char *const flags[] = {
         "-name",       "-host",  "-listen",  "-port",           "-peerPort",
-        "-dataPath",   "-etcd",  "-add",     "-initialCluster", "-replicas",
+        "-dataPath",   "-etcd",     "-initialCluster", "-replicas",
         "-partitions", "-zone",  "-sync",    "-maxValue",       "-secretFile",
         "-dump",       "-debug", "-salvage", "-join",
     };
@@ -241,7 +241,7 @@ static void test_data_path_defaults_to_data(void **state) {
                     node->dir, node->dir, sandbox.binary);
     server_start(node);
     server_wait_ready(node);
-    run_command(&result, "ls %s/data/lock %s/data/node", node->dir, node->dir);
+    run_command(&result, "ls %s/data/lock %s/data/view", node->dir, node->dir);
     check(result.exit_code == 0, "%s", result.err);
     server_stop(node);
 }

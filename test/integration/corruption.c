@@ -166,8 +166,8 @@ static void test_swapped_logs_prevent_startup(void **state) {
     check(!standalone_try_start(node), "the node started");
 }
 
-/* The file "node" holds the node's identity. Not even -salvage can repair
- * it. */
+/* The saved views hold the node's identity. If both are lost, not even -salvage
+ * can repair them. */
 static void test_corrupt_identity_prevents_startup(void **state) {
     enum { STRIDE = 7 }; /* Sample the bytes, to save time. */
     struct server *node = start_node_with_three_keys();
@@ -176,7 +176,8 @@ static void test_corrupt_identity_prevents_startup(void **state) {
 
     (void)state;
     server_stop(node);
-    snprintf(path, sizeof path, "%s/node", node->dir);
+    run_in_data_dir(node, "rm view.synced");
+    snprintf(path, sizeof path, "%s/view", node->dir);
     long size = file_size(path);
     check(size > 0, "%s is missing or empty", path);
 

@@ -1,32 +1,17 @@
 /* A directory in another disk format is rejected with an error that names both
  * versions. */
 
-#include "../../ring.c"
 #include "../lib/storage.h"
 
-#include <inttypes.h>
+enum { PREVIOUS_FORMAT = 3, CURRENT_FORMAT = 4, FUTURE_FORMAT = 7 };
 
-enum { PREVIOUS_FORMAT = 2, CURRENT_FORMAT = 3, FUTURE_FORMAT = 7 };
-
-/* Change the format in the file "node". Its first line begins with "estoraje"
- * and the format, and its second line is a checksum of the first. */
+/* Change the format in the saved views, where it is the second word. */
 static void identity_set_format(const struct server *node, int format) {
-    const uint64_t no_secret[2] = {0, 0};
-    char path[2 * MAX_PATH], text[MAX_PATH];
-    uint64_t hash[2];
-    size_t len;
+    char script[100];
 
-    snprintf(path, sizeof path, "%s/node", node->dir);
-    char *old_text = file_read(path, &len);
-    check(old_text != NULL, "cannot read %s", path);
-    const char *rest = strchr(old_text + strlen("estoraje "), ' ');
-    int line_len = sprintf(text, "estoraje %d%.*s\n", format,
-                           (int)strcspn(rest, "\n"), rest);
-    free(old_text);
-
-    ring_hash(text, (size_t)line_len, no_secret, hash);
-    sprintf(text + line_len, "%" PRIx64 "\n", hash[0]);
-    check(file_write(path, text, strlen(text)), "cannot write %s", path);
+    snprintf(script, sizeof script,
+             "sed -i '1s/^estoraje [0-9]/estoraje %d/' view view.synced", format);
+    run_in_data_dir(node, script);
 }
 
 static void check_format_is_rejected(struct server *node, int format) {

@@ -5,9 +5,12 @@
 
 #define ERROR_PREFIX "estoraje: "
 
+enum { EXIT_USAGE = 2 };
+
 /* Check that a node exits with a one-line error that contains `text`. */
 static void check_startup_error(const char *name, const char *dir,
-                                bool joins_cluster, const char *text) {
+                                bool joins_cluster, int exit_code,
+                                const char *text) {
     char cluster_flags[2 * MAX_PATH] = "";
     struct command_result result;
 
@@ -21,17 +24,12 @@ static void check_startup_error(const char *name, const char *dir,
     char *error = strstr(result.err, ERROR_PREFIX);
     check(error != NULL, "no error message in: %s", result.err);
     result.err = error;
-    check_command_error(&result, 1, text);
+    check_command_error(&result, exit_code, text);
 }
 
 static void check_cannot_join(const char *name, const char *dir,
                               const char *text) {
-    check_startup_error(name, dir, true, text);
-}
-
-static void check_cannot_run_standalone(const char *name, const char *dir,
-                                        const char *text) {
-    check_startup_error(name, dir, false, text);
+    check_startup_error(name, dir, true, EXIT_FAILURE, text);
 }
 
 /* The setup function wrote the sample keys while NODE1 was standalone. */
@@ -62,12 +60,13 @@ static void test_name_of_a_live_node_cannot_be_reused(void **state) {
     check_cannot_join("node2", empty_dir, "node2");
 }
 
-static void test_cluster_member_cannot_run_standalone(void **state) {
+static void test_member_needs_its_name_and_its_etcd(void **state) {
     const char *dir = nodes[NODE3]->dir;
 
     (void)state;
     node_stop(NODE3);
-    check_cannot_run_standalone("node3", dir, dir);
+    check_startup_error("node3", dir, false, EXIT_USAGE, "with -etcd");
+    check_startup_error("other", dir, true, EXIT_USAGE, "-name node3");
     node_start(NODE3);
     cluster_wait_stable();
 }
@@ -112,7 +111,7 @@ static void test_copy_cannot_start_under_another_name(void **state) {
     workload_start();
     workload_run(REQUESTS);
     struct server *copy = copy_node(NODE3);
-    check_cannot_join("node2", copy->dir, "is already running");
+    check_startup_error("node2", copy->dir, true, EXIT_USAGE, "-name node3");
     workload_run(REQUESTS);
     workload_finish();
 }
@@ -184,7 +183,7 @@ int main(void) {
         external_etcd_test(test_standalone_node_founds_a_cluster_with_its_data),
         external_etcd_test(test_standalone_node_with_data_cannot_join),
         external_etcd_test(test_name_of_a_live_node_cannot_be_reused),
-        external_etcd_test(test_cluster_member_cannot_run_standalone),
+        external_etcd_test(test_member_needs_its_name_and_its_etcd),
         external_etcd_test(test_name_of_a_restarting_node_is_not_taken_over),
         external_etcd_test(test_copy_cannot_start_under_another_name),
         external_etcd_test(test_copy_or_original_exits_if_both_run),

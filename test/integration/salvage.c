@@ -70,8 +70,8 @@ static void test_missing_identity_prevents_startup(void **state) {
 
     (void)state;
     server_stop(node);
-    run_in_data_dir(node, "rm node");
-    check_startup_fails(node, "node is missing");
+    run_in_data_dir(node, "rm view view.synced");
+    check_startup_fails(node, "view.synced");
 }
 
 /* A cluster node may discard such a log, but this one has the only copy. */

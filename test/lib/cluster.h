@@ -227,7 +227,7 @@ static inline void sidecar_cluster_create(void) {
  * its own etcd ports, and another test program might choose the same ones. */
 static inline void sidecar_cluster_add(int node) {
     node_create(node);
-    server_add_args(nodes[node], "-add -initialCluster %s,%s", initial_cluster,
+    server_add_args(nodes[node], "-initialCluster %s,%s", initial_cluster,
                     sidecar_reserve_ports(node));
 }
 

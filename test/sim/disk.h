@@ -8,7 +8,7 @@
 
 #define DISK_PAGE_SIZE  4096
 #define DISK_FILE_SIZE  (32 * DISK_PAGE_SIZE)
-#define DISK_NAME_SIZE  16
+#define DISK_NAME_SIZE  32
 #define DISK_MAX_NAMES  64
 #define DISK_MAX_INODES 500
 #define NO_INODE        0

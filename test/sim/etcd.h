@@ -5,8 +5,8 @@
  * transaction that optionally replaces the value if it is the expected one, and
  * then returns the current value.
  *
- * Each generation of etcd is therefore one register. An external etcd is
- * generation 0. sidecar.h decides when the other generations can answer.
+ * Each generation of etcd is therefore one register. An external etcd uses
+ * register 0. sidecar.h decides when the other generations can answer.
  */
 
 /* A run that changes the view this often is assumed to be in a livelock. */

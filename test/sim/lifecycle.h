@@ -11,7 +11,7 @@
 #define FLAGS_EXTERNAL "-etcd http://h5:2379"
 #define FLAGS_FOUND \
     "-initialCluster h0=http://h0:2380,h1=http://h1:2380,h2=http://h2:2380"
-#define FLAGS_ADD  FLAGS_FOUND ",h3=http://h3:2380,h4=http://h4:2380 -add"
+#define FLAGS_ALL  FLAGS_FOUND ",h3=http://h3:2380,h4=http://h4:2380"
 #define FLAGS_JOIN "-join http://cluster:8000"
 _Static_assert(ETCD_MACHINE == 5, "the flags above name every machine");
 
@@ -28,10 +28,13 @@ static void host_set_arguments(struct host *host, const char *etcd_flags) {
     host->argv[argc] = NULL;
 }
 
-/* Give a host the flags with which a new node joins the running cluster. */
+/* Give a host the flags with which a new node joins the running cluster. The
+ * first node in -initialCluster could found a second cluster instead. */
 static void host_prepare_to_join(struct host *host) {
+    bool may_use_list = host->index != 0 && one_in(3);
+
     if (sim.has_sidecars)
-        host_set_arguments(host, one_in(3) ? FLAGS_ADD : FLAGS_JOIN);
+        host_set_arguments(host, may_use_list ? FLAGS_ALL : FLAGS_JOIN);
 }
 
 /* Return true if a founder other than this host runs a sidecar. */
@@ -96,8 +99,9 @@ static void host_replace_disk(struct host *host, const struct sim_disk *disk) {
     if (is_backup)
         host->may_be_removed = true;
 
-    /* A founder can keep its flags only if they still lead to etcd. */
-    if (!other_founder_runs_etcd(host))
+    /* A founder can keep its flags only if they still lead to etcd, and do
+     * not make it found another cluster. */
+    if (host->index == 0 || !other_founder_runs_etcd(host))
         host_prepare_to_join(host);
 }
 
@@ -219,7 +223,7 @@ static void host_step(unsigned index) {
     host_schedule_job(host);
 }
 
-/* Create the hosts with empty disks. The first few start their nodes soon. */
+/* Create the hosts with empty disks. */
 static void hosts_init(void) {
     for (unsigned i = 0; i < HOST_COUNT; i++) {
         struct host *host = &hosts[i];
@@ -235,7 +239,5 @@ static void hosts_init(void) {
 
         sim.actors[i] = (struct actor){
             .wake_at = NEVER, .step = host_step, .index = i, .machine = i};
-        if (i < INITIAL_NODE_COUNT)
-            sim.actors[i].wake_at = sim.now + random_between(0, 300 * MS);
     }
 }

@@ -5,7 +5,8 @@
  * network, the disks, the clocks and etcd are simulated, and a run depends on
  * nothing but its seed, so every failure can be replayed. A run has five parts:
  *
- *   1. Three nodes start and form a cluster. In some runs, all of them then
+ *   1. Three nodes start and form a cluster. In some runs, the first one has
+ *      already stored data as a standalone node. In some, all of them then
  *      lose power, or one of them pauses repeatedly, or etcd loses its majority
  *      and the operator recovers it.
  *   2. Clients send requests while faults are injected: nodes crash, pause,
@@ -16,7 +17,7 @@
  *   5. The history of all requests must be linearizable.
  *
  * In half of the runs, the nodes use an external etcd. In the other half, they
- * start with -initialCluster, -join or -add and run simulated sidecars, so etcd
+ * start with -initialCluster or -join and run simulated sidecars, so etcd
  * moves from generation to generation as the members change.
  *
  * A run also fails as soon as one of the server's assertions fails, or one of
@@ -108,8 +109,38 @@ static void run_init(uint64_t seed) {
     script_init();
 }
 
-/* Start the cluster. In half of the runs, a founder crashes meanwhile. */
+/* Run the first node without a cluster for a while, and interrupt it a few
+ * times. Its data becomes part of the history that the cluster must honor. */
+static void run_standalone(void) {
+    enum { MAX_INTERRUPTIONS = 4 };
+    struct host *host = &hosts[0];
+    bool may_lose_power = sim.sync_always || sim.may_lose_writes;
+
+    host_set_arguments(host, "");
+    host_actor(host)->wake_at = sim.now;
+    for (unsigned i = random_index(MAX_INTERRUPTIONS); i > 0; i--) {
+        run_for(random_between(0, SECOND));
+        host_interrupt_soon(host, may_lose_power && one_in(2)
+                                      ? INTERRUPT_POWER_FAILURE
+                                      : INTERRUPT_KILL);
+    }
+    run_for(random_between(0, SECOND));
+    host_end_process(host, STEP_KILLED);
+    host_set_arguments(host, sim.has_sidecars ? FLAGS_FOUND : FLAGS_EXTERNAL);
+
+    /* In an external etcd, an empty node could found the cluster first. */
+    if (!sim.has_sidecars)
+        run_until_converged();
+}
+
+/* Start the cluster. In half of the runs, a node crashes meanwhile. */
 static void run_bootstrap(void) {
+    if (one_in(5))
+        run_standalone();
+    for (unsigned i = 0; i < INITIAL_NODE_COUNT; i++) {
+        if (host_is_unused(&hosts[i]))
+            sim.actors[i].wake_at = sim.now + random_between(0, 300 * MS);
+    }
     run_for(random_between(0, SECOND / 2));
     if (one_in(2))
         host_interrupt_soon(&hosts[random_index(INITIAL_NODE_COUNT)],

@@ -17,10 +17,15 @@ static bool sidecar_is_listening(const struct sim_sidecar *sidecar) {
 }
 
 /* Return the directory of a host's running sidecar. */
-static struct inode *sidecar_directory(struct host *host) {
+static struct inode *sidecar_inode(struct host *host) {
     const char *name = host->process.sidecar.directory;
 
     return &host->disk.inodes[*sim_disk_entry(&host->disk, name)];
+}
+
+/* Return the generation that the name of an etcd directory ends with. */
+static uint64_t directory_generation(const char *name) {
+    return strtoull(strrchr(name, '-') + 1, NULL, 10);
 }
 
 /* Start etcd, which creates its directory if the directory is missing. The
@@ -36,9 +41,9 @@ static void sidecar_launch(struct host *host, const char *arguments,
         run_fail("%s starts a second sidecar", host->name);
     *sidecar = (struct sim_sidecar){
         .lifeline = lifeline,
-        .listens_at = sim_time() + random_between(MS, MAX_SIDECAR_START_TIME),
-        .generation = strtoull(text_after(directory, "etcd-"), NULL, 10)};
-    sscanf(directory, "%15s", sidecar->directory);
+        .listens_at = sim_time() + random_between(MS, MAX_SIDECAR_START_TIME)};
+    sscanf(directory, "%31s", sidecar->directory);
+    sidecar->generation = directory_generation(sidecar->directory);
     for (const char *c = members; *c != '\0'; c++) {
         if (*c == '=')
             sidecar->member_count++;
@@ -53,12 +58,11 @@ static void sidecar_stop(struct host *host) {
 /* Delete the directories of all generations before the one in `newest`. */
 static void sidecar_delete_old_directories(struct sim_disk *disk,
                                            const char *newest) {
-    uint64_t generation = strtoull(text_after(newest, "etcd-"), NULL, 10);
-
     for (unsigned i = 0; i < DISK_MAX_NAMES; i++) {
-        const char *number = text_after(disk->names[i], "etcd-");
+        const char *name = disk->names[i];
 
-        if (number != NULL && strtoull(number, NULL, 10) < generation)
+        if (text_after(name, "etcd-") != NULL &&
+            directory_generation(name) < directory_generation(newest))
             disk->cached[i] = NO_INODE;
     }
 }
@@ -75,7 +79,7 @@ static unsigned generation_healthy_count(uint64_t generation) {
 
     for (unsigned i = 0; i < HOST_COUNT; i++) {
         if (host_runs_generation(&hosts[i], generation) &&
-            sidecar_directory(&hosts[i])->size > 0)
+            sidecar_inode(&hosts[i])->size > 0)
             count++;
     }
     return count;
@@ -83,7 +87,7 @@ static unsigned generation_healthy_count(uint64_t generation) {
 
 /* Record on a member's disk that the member has its generation's data. */
 static void sidecar_fill_directory(struct host *host) {
-    struct inode *directory = sidecar_directory(host);
+    struct inode *directory = sidecar_inode(host);
 
     if (directory->size > 0)
         return;
@@ -109,7 +113,7 @@ static struct etcd_register *sidecar_reach_majority(const struct host *host) {
         if (is_cut_off || !host_runs_generation(&hosts[i], sidecar->generation))
             continue;
         voters[voter_count++] = &hosts[i];
-        if (sidecar_directory(&hosts[i])->size == 0)
+        if (sidecar_inode(&hosts[i])->size == 0)
             empty_count++;
     }
     if (2 * voter_count <= sidecar->member_count)

@@ -113,21 +113,6 @@ static void test_record_with_the_highest_version_is_rejected(void **state) {
     buf_free(&encoded);
 }
 
-static void test_unknown_identity_state_is_rejected(void **state) {
-    static struct node local_node;
-    struct buf text = {0};
-
-    unsigned format;
-
-    (void)state;
-    node = &local_node;
-    buf_printf(&text, "estoraje 2 1 2 3 3 1 a unknown\n");
-    buf_printf(&text, "%" PRIx64 "\n", checksum(text.data, text.len, 0));
-    identity_parse((const char *)text.data, &format);
-    assert_int_equal(node->identity, IDENTITY_NONE);
-    buf_free(&text);
-}
-
 static void test_unreadable_record_is_not_taken_for_committed(void **state) {
     static struct node local_node = {.partition_count = 1};
     struct record record = {.version = 5, .key = slice_of("key")};
@@ -258,7 +243,6 @@ int main(void) {
         cmocka_unit_test(test_malformed_result_does_not_repeat_a_write),
         cmocka_unit_test(test_reused_epoch_resets_the_partition),
         cmocka_unit_test(test_record_with_the_highest_version_is_rejected),
-        cmocka_unit_test(test_unknown_identity_state_is_rejected),
         cmocka_unit_test(test_unreadable_record_is_not_taken_for_committed),
         cmocka_unit_test(test_second_start_discards_nothing),
         cmocka_unit_test(test_discarded_write_is_not_acknowledged),
