@@ -123,48 +123,33 @@ static void test_overwrites_continue_on_a_small_disk(void **state) {
 
 /* ---- A quota */
 
-/* Delete the keys from `first` up to, but not including, `end`. */
-static void delete_keys(struct client *c, int first, int end) {
-    for (int key = first; key < end; key++) {
-        int status = request_key(c, "DELETE", key, NULL);
-        check(status == 204, "key %d: %d %s", key, status, c->body);
-    }
-}
-
-/* Under a quota, writes fail although the disk reports free space. A deletion
- * writes a tombstone, so the node must have reserved space for that in advance,
- * and must find the reservation again after a crash. */
-static void test_deletes_free_space_when_a_quota_is_reached(void **state) {
-    enum { DISK_MEGABYTES = 60, VALUE_BYTES = 100000 };
+/* Under a quota, writes fail although the disk reports free space. */
+static void test_hidden_quota_gives_507_until_it_is_raised(void **state) {
+    enum { DISK_MEGABYTES = 8, VALUE_BYTES = 100000 };
     static char value[VALUE_BYTES + 1];
     const char *disk = mount_tmpfs(DISK_MEGABYTES);
     struct server *node =
         start_node_on(disk, faults_wrapper(NORMAL_CLOCK_SPEED), 2);
     struct client c = client_make(node->port);
-    struct command_result fill;
+    struct command_result shell;
     int keys = 0;
 
     (void)state;
-    print_step("write until the quota is reached");
+    run_command(&shell, "head -c 2000000 /dev/zero >%s/filler", disk);
     memset(value, 'v', VALUE_BYTES);
     while (request_key(&c, "PUT", keys, value) == 201)
         keys++;
     check(c.status == 507, "expected 507, got %d", c.status);
     check(strstr(c.body, node->name) != NULL, "no node is named: %s", c.body);
 
-    print_step("let another process take the last free blocks");
-    run_command(&fill, "cat /dev/zero >%s/filler", disk);
-    check(fill.exit_code != 0, "the disk is not full");
-
-    print_step("delete %d keys, with a crash halfway", keys);
-    delete_keys(&c, 0, keys / 2);
     server_kill(node);
     client_disconnect(&c);
     server_start_and_wait(node);
-    delete_keys(&c, keys / 2, keys);
+    for (int key = 0; key < keys; key++)
+        check(request_key(&c, "GET", key, NULL) == 200, "key %d is lost", key);
 
-    wait_until(client_request_text(&c, "PUT", "/key", value) == 201, TIMEOUT_MS,
-               "no space was freed: %d %s", c.status, c.body);
+    run_command(&shell, "rm %s/filler", disk);
+    check_request(&c, "PUT", "/key", value, 201);
     client_free(&c);
     server_stop(node);
 }
@@ -256,7 +241,7 @@ int main(void) {
         isolated_test(test_root_can_use_reserved_blocks),
         isolated_test(test_writes_continue_while_inodes_are_exhausted),
         isolated_test(test_overwrites_continue_on_a_small_disk),
-        isolated_test(test_deletes_free_space_when_a_quota_is_reached),
+        isolated_test(test_hidden_quota_gives_507_until_it_is_raised),
         isolated_test(test_leader_with_a_failing_disk_steps_down),
         isolated_test(test_replica_with_a_slow_disk_rarely_delays_writes),
     };

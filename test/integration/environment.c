@@ -249,14 +249,20 @@ static void test_cluster_ignores_wall_clock_and_environment(void **state) {
 
 /* ---- Resource limits */
 
-/* The reserve files are larger than this limit, which is in blocks. */
+/* The limit is in blocks of 512 or 1024 bytes, depending on the shell. */
 static void test_file_size_limit_does_not_kill_the_node(void **state) {
+    static char value[100000];
     struct server *node =
-        server_new_wrapped("node", "sh -c 'ulimit -f 1024 && exec \"$@\"' sh");
+        server_new_wrapped("node", "sh -c 'ulimit -f 64 && exec \"$@\"' sh");
+    struct client c = client_make(node->port);
 
     (void)state;
+    memset(value, 'v', sizeof value - 1);
     server_add_args(node, "-partitions 4");
     server_start_and_wait(node);
+    check_request(&c, "PUT", "/key", value, 507);
+    check_request(&c, "PUT", "/key", "small", 201);
+    client_free(&c);
     server_stop(node);
 }
 

@@ -1,6 +1,6 @@
 /* A node whose disk is full rejects writes with 507 and loses nothing. Reads
  * and deletes continue to work, and deletes free space. The disk is a small
- * tmpfs or a btrfs subvolume, and a test is skipped if it cannot mount one. */
+ * tmpfs, and a test is skipped if it cannot mount one. */
 
 #include "../lib/storage.h"
 
@@ -86,9 +86,11 @@ static void delete_keys_and_write_again(const struct server *node,
     client_free(&c);
 }
 
-static void check_deletes_free_space_after_a_crash(struct server *node) {
+static void test_deletes_free_a_full_disk_after_a_crash(void **state) {
+    struct server *node = start_node_on_small_disk();
     int key_count = fill_disk(node);
 
+    (void)state;
     server_kill(node);
     standalone_start(node);
     check_stored_keys(node, 0, key_count);
@@ -96,52 +98,10 @@ static void check_deletes_free_space_after_a_crash(struct server *node) {
     server_stop(node);
 }
 
-static void test_deletes_free_a_full_disk_after_a_crash(void **state) {
-    (void)state;
-    check_deletes_free_space_after_a_crash(start_node_on_small_disk());
-}
-
-/* ---- A btrfs quota
- *
- * Under a quota, statvfs() reports free space that the node cannot use. Once
- * the limit is reached, even ftruncate() fails. */
-
-/* Mount a subvolume of 60 MB on a much larger file system. This needs root,
- * btrfs-progs and a loop device. */
-static const char *mount_btrfs_with_quota(void) {
-    return mount_private("-m", "truncate -s 1G $0.img; "
-                               "mkfs.btrfs -q $0.img >/dev/null; "
-                               "mount -o loop $0.img $0; "
-                               "btrfs quota enable $0; "
-                               "btrfs -q subvolume create $0/limited; "
-                               "btrfs quota rescan -w $0 >/dev/null; "
-                               "btrfs qgroup limit 60M $0/limited; "
-                               "mount --bind $0/limited $0");
-}
-
-static void test_deletes_free_space_under_a_quota(void **state) {
-    struct server *node = start_node_on(mount_btrfs_with_quota());
-
-    (void)state;
-    delete_keys_and_write_again(node, fill_disk(node));
-    server_stop(node);
-    standalone_start(node);
-    check_request(node, "PUT", "/after-restart", "value", 201);
-    server_stop(node);
-}
-
-static void test_deletes_free_space_under_a_quota_after_a_crash(void **state) {
-    (void)state;
-    check_deletes_free_space_after_a_crash(
-        start_node_on(mount_btrfs_with_quota()));
-}
-
 int main(void) {
     const struct CMUnitTest tests[] = {
         isolated_test(test_full_disk_rejects_writes_and_serves_reads),
         isolated_test(test_deletes_free_a_full_disk_after_a_crash),
-        isolated_test(test_deletes_free_space_under_a_quota),
-        isolated_test(test_deletes_free_space_under_a_quota_after_a_crash),
     };
 
     harness_init(300);

@@ -13,7 +13,7 @@ wait_until_ready 1
 write_fixed_keys 1
 
 start_workload 1
-tar -C "$dir/n1" -cf "$dir/backup.tar" --exclude='reserve.*' --exclude=etcd . \
+tar -C "$dir/n1" -cf "$dir/backup.tar" --exclude=etcd . \
     2>"$dir/tar-errors"
 [ $? -le $TAR_FILES_CHANGED ] || fail "tar failed: $(cat "$dir/tar-errors")"
 stop_workload 0

@@ -543,19 +543,6 @@ static int sys_ftruncate(int fd, off_t length) {
     return 0;
 }
 
-static int sys_posix_fallocate(int fd, off_t offset, off_t length) {
-    struct inode *file = inode_from_fd(fd);
-    size_t growth = inode_growth(file, (size_t)(offset + length));
-
-    if (host_disk_is_full(current_host)) {
-        if (growth > current_host->freed_bytes)
-            return ENOSPC;
-        current_host->freed_bytes -= growth;
-    }
-    inode_resize(file, file->size + growth);
-    return 0;
-}
-
 /* Half of the full disks have hit a quota, which statvfs() does not show. The
  * parity of the fault's random end time decides which half. */
 static int sys_statvfs(struct statvfs *result) {

@@ -183,10 +183,9 @@ test_forwarded_write_with_a_corrupt_value_is_rejected(void **state) {
     static const struct replica_set replicas = {.epoch = 1, .count = 1};
     static struct partition partition = {.replicas = &replicas,
                                          .state = PARTITION_ACTIVE};
-    static struct node local_node = {
-        .partitions = &partition,
-        .partition_count = 1,
-        .disk = {.free_bytes = UINT32_MAX, .reserve_count = RESERVE_FILES}};
+    static struct node local_node = {.partitions = &partition,
+                                     .partition_count = 1,
+                                     .disk = {.free_bytes = UINT32_MAX}};
     struct write_payload payload = {
         .record = {.key = slice_of("key"), .value = slice_of("value")}};
     struct request request = {.kind = REQUEST_WRITE, .is_from_peer = true};
