@@ -154,6 +154,52 @@ static void test_hidden_quota_gives_507_until_it_is_raised(void **state) {
     server_stop(node);
 }
 
+/* ---- Disk errors */
+
+static void check_exit_on_disk_error(struct server *node) {
+    int exit_code = process_wait(node->pid, TIMEOUT_MS);
+
+    check(exit_code == EXIT_FAILURE, "the exit code is %d", exit_code);
+    node->pid = 0;
+    char *log = server_log(node);
+    check(strstr(log, ".log: Input/output error") != NULL,
+          "the node does not say why it exited: %s", log);
+    free(log);
+}
+
+/* With -sync always, the write that meets the fault must not be acknowledged,
+ * and the one before it must survive. */
+static void check_fault_ends_the_node(const char *fault) {
+    struct server *node =
+        server_new_wrapped("node", faults_wrapper(NORMAL_CLOCK_SPEED));
+    struct client c = client_make(node->port);
+
+    server_add_args(node, "-partitions 1 -sync always");
+    server_start_and_wait(node);
+    check_request(&c, "PUT", "/before", "1", 201);
+    fault_enable(node, fault);
+    int status = client_request_text(&c, "PUT", "/key", "1");
+    check(!is_success(status), "the write was acknowledged");
+    check_exit_on_disk_error(node);
+
+    fault_disable(node, fault);
+    client_disconnect(&c);
+    server_start_and_wait(node);
+    check_request(&c, "GET", "/before", NULL, 200);
+    client_free(&c);
+    server_stop(node);
+}
+
+static void test_failed_write_ends_the_node(void **state) {
+    (void)state;
+    check_fault_ends_the_node(FAULT_FAILING_WRITES);
+}
+
+static void test_failed_sync_ends_the_node(void **state) {
+    (void)state;
+    check_fault_ends_the_node(FAULT_FAILING_SYNC);
+}
+
 /* ---- One bad disk in a cluster */
 
 static bool no_partition_is_moving(struct client *c) {
@@ -190,9 +236,9 @@ static void write_keys_eventually(struct client *c) {
     }
 }
 
-/* A leader that cannot append to its log must hand over its partitions, and it
- * must become a replica again when its disk recovers. */
-static void test_leader_with_a_failing_disk_steps_down(void **state) {
+/* The others carry on without a node that cannot write, and it becomes a
+ * replica again when it is restarted with a working disk. */
+static void test_cluster_survives_a_failing_disk(void **state) {
     struct server *nodes[NODES];
 
     (void)state;
@@ -201,7 +247,9 @@ static void test_leader_with_a_failing_disk_steps_down(void **state) {
 
     fault_enable(nodes[2], FAULT_FAILING_WRITES);
     write_keys_eventually(&c);
+    check_exit_on_disk_error(nodes[2]);
     fault_disable(nodes[2], FAULT_FAILING_WRITES);
+    server_start_and_wait(nodes[2]);
     wait_for_rebalancing(&c);
 
     client_free(&c);
@@ -242,7 +290,9 @@ int main(void) {
         isolated_test(test_writes_continue_while_inodes_are_exhausted),
         isolated_test(test_overwrites_continue_on_a_small_disk),
         isolated_test(test_hidden_quota_gives_507_until_it_is_raised),
-        isolated_test(test_leader_with_a_failing_disk_steps_down),
+        isolated_test(test_failed_write_ends_the_node),
+        isolated_test(test_failed_sync_ends_the_node),
+        isolated_test(test_cluster_survives_a_failing_disk),
         isolated_test(test_replica_with_a_slow_disk_rarely_delays_writes),
     };
 

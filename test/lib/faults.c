@@ -43,6 +43,10 @@ static bool marker_exists(const char *name) {
 /* ---- The disk */
 
 int fsync(int fd) {
+    if (marker_exists("failing-sync")) {
+        errno = EIO;
+        return -1;
+    }
     if (marker_exists("slow-sync"))
         sleep(SLOW_SYNC_SECONDS);
     return (int)syscall(SYS_fsync, fd);

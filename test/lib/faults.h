@@ -17,6 +17,7 @@
 
 /* The names of the marker files that faults.c looks for. */
 #define FAULT_SLOW_SYNC      "slow-sync"      /* fsync() takes 3 seconds. */
+#define FAULT_FAILING_SYNC   "failing-sync"   /* fsync() fails with EIO. */
 #define FAULT_FAILING_WRITES "failing-writes" /* Small writes fail with EIO. */
 
 /* A connection delivers nothing more once a large packet has been sent on it,

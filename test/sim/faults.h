@@ -186,7 +186,6 @@ static void fault_stalled_disk(const struct fault *fault) {
 static void fault_sync_error(const struct fault *fault) {
     trace("fault: the next fsync() on %s will fail", fault->host->name);
     fault->host->next_sync_fails = true;
-    fault->host->process.has_sync_fault = true;
 }
 
 /* Copy the disk, so that fault_replace_disk() can restore it later. */
@@ -482,23 +481,6 @@ static void faults_start(void) {
     sim.actors[FAULT_ACTOR].wake_at = sim.now;
 }
 
-/* Return true if the cluster cannot recover from a fault on this host until the
- * operator restarts its node. */
-static bool host_needs_restart(const struct host *host) {
-    if (host->has_corrupt_log && !host_is_unused(host))
-        return true;
-    if (!host_is_running(host) || !host->process.has_sync_fault)
-        return false;
-
-    /* A node whose sync has failed must be evicted before it can repair its
-     * log, and an eviction needs a majority of other replicas. */
-    for (unsigned i = 0; i < HOST_COUNT; i++) {
-        if (hosts[i].may_be_removed)
-            return true;
-    }
-    return server_replica_count(host) < 3;
-}
-
 /* End all faults, and start every node that is down. */
 static void faults_stop(void) {
     trace("all faults end");
@@ -514,13 +496,13 @@ static void faults_stop(void) {
     for (unsigned i = 0; i < HOST_COUNT; i++) {
         struct host *host = &hosts[i];
 
-        if (host_needs_restart(host))
+        /* A corrupt log may need -salvage before the cluster can recover. */
+        if (host->has_corrupt_log && !host_is_unused(host))
             host_end_process(host, STEP_KILLED);
         host->disk_full_until = 0;
         host->disk_nearly_full_until = 0;
         host->disk_stalled_until = 0;
         host->next_sync_fails = false;
-        host->process.has_sync_fault = false;
         host->process.calls_until_interruption = 0;
         if (!host_is_running(host) && !host_is_unused(host))
             host_actor(host)->wake_at = sim.now;

@@ -46,7 +46,6 @@ struct sim_process {
     uint64_t job_done_at;   /* 0 unless a worker thread is running a job. */
     bool is_in_worker;      /* The running code belongs to a worker thread. */
     bool is_stopping;       /* It has received SIGTERM. */
-    bool has_sync_fault;    /* One of its fsync() calls has failed or will. */
 
     unsigned calls_until_interruption; /* 0 if none is scheduled. */
     enum interruption interruption;
