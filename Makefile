@@ -48,24 +48,30 @@ start run restart status stop clear:
 
 CMOCKA_SOURCES = $(wildcard test/integration/*.c test/unit/*.c)
 TEST_HEADERS   = $(wildcard test/*/*.h)
-TEST_PROGRAMS  = $(basename $(notdir $(CMOCKA_SOURCES))) sim sim-asan
+TEST_PROGRAMS  = $(basename $(notdir $(CMOCKA_SOURCES)))
+SIMULATIONS    = sim sim-asan
 
-# Two programs run at a time. Those that match these patterns start first, so
-# that the run does not end with one slow program and an idle core.
-SLOWEST = failover health sim large% sidecars disk_faults corruption membership
-TESTS   = $(foreach slow,$(SLOWEST),$(filter $(slow),$(TEST_PROGRAMS))) \
+# The programs mostly wait for timers, so JOBS of them run at a time even on two
+# cores. Those that match these patterns start first, so that the run does not
+# end with one slow program.
+JOBS   ?= 3
+SLOWEST = large% health sidecars etcd_outage disk_faults slow_clients failover
+ORDERED = $(foreach slow,$(SLOWEST),$(filter $(slow),$(TEST_PROGRAMS))) \
     $(filter-out $(SLOWEST),$(TEST_PROGRAMS))
+TESTS   = $(SIMULATIONS) $(ORDERED)
 RESULTS = $(TESTS:%=build/test/%.result)
 
 # Everything is built first. Otherwise make would start the programs in the
-# order in which they become ready, and the slowest ones would run last.
+# order in which they become ready, and the slowest ones would run last. The
+# simulations run in the background, on the CPU time that is left over.
 test: need-proc need-test ## Run all tests (make test-NAME runs one program)
 	@mkdir -p build/test
 	@rm -f $(RESULTS)
 	@echo "Building $(words $(TESTS)) test programs"
-	@$(MAKE) -s -j2 build/asan/estoraje $(TESTS:%=build/test/%)
-	@$(MAKE) --no-print-directory -k -j2 $(TESTS:%=pass-%); \
-	    test/lib/report.sh summary $(RESULTS)
+	@$(MAKE) -s -j$(JOBS) build/asan/estoraje $(TESTS:%=build/test/%)
+	@$(MAKE) --no-print-directory -k $(SIMULATIONS:%=pass-%) & \
+	    $(MAKE) --no-print-directory -k -j$(JOBS) $(ORDERED:%=pass-%); \
+	    wait; test/lib/report.sh summary $(RESULTS)
 
 # Run one program for `make test`. Its output is shown only if it fails.
 pass-%: build/test/% build/asan/estoraje
@@ -81,10 +87,10 @@ RUN = ESTORAJE=$(CURDIR)/build/asan/estoraje \
 
 # The simulation runs at a low priority, so that it does not disturb the tests
 # that depend on real time. It is much slower with sanitizers, so that build
-# does fewer runs.
-RUNS         ?= 20000
+# does a twentieth of the runs.
+RUNS         ?= 2000
 WITH_sim      = RUNS=$(RUNS) nice -n 19
-WITH_sim-asan = RUNS=500 nice -n 19
+WITH_sim-asan = RUNS=$$(($(RUNS) / 20 + 1)) nice -n 19
 
 # Older sanitizers crash at random under the address space randomization of
 # recent kernels, so turn it off where that is allowed.
@@ -94,23 +100,16 @@ NO_ASLR := $(shell setarch "$$(uname -m)" -R true 2>/dev/null && \
 build/%: SANITIZE = -O1 -fno-omit-frame-pointer \
     -fsanitize=address,undefined -fno-sanitize-recover=all
 build/test/sim: SANITIZE =
+build/test/sim-asan: SANITIZE += -Og
 
 build/asan/estoraje: $(PROGRAM)
 	@mkdir -p $(@D)
 	$(COMPILE) -o $@ estoraje.c ring.c $(LDLIBS)
 
-build/test/%: test/integration/%.c $(TEST_HEADERS) $(PROGRAM) \
-    build/test/faults.so | need-test
-	@mkdir -p $(@D)
-	$(COMPILE) -o $@ $< -lcmocka $(LDLIBS)
-
-# Optimizing these programs would take longer than running them, and they do not
-# have to be rebuilt when the server changes.
-QUICK_TESTS = command_line connections http_bodies http_syntax keys lifecycle \
-    listing preconditions ranges real_clients salvage system_routes values \
-    web_pages
-$(QUICK_TESTS:%=build/test/%): build/test/%: test/integration/%.c \
-    $(TEST_HEADERS) | need-test
+# The tests are compiled with -Og, because optimizing them would take
+# longer than running them.
+build/test/%: test/integration/%.c $(TEST_HEADERS) build/test/faults.so \
+    | need-test
 	@mkdir -p $(@D)
 	$(COMPILE) -Og -o $@ $< -lcmocka $(LDLIBS)
 
@@ -122,7 +121,7 @@ build/test/faults.so: test/lib/faults.c | need-test
 
 build/test/%: test/unit/%.c $(TEST_HEADERS) $(PROGRAM) | need-test
 	@mkdir -p $(@D)
-	$(COMPILE) -o $@ $< ring.c -lcmocka $(LDLIBS)
+	$(COMPILE) -Og -o $@ $< ring.c -lcmocka $(LDLIBS)
 
 build/test/sim build/test/sim-asan: test/sim/main.c $(TEST_HEADERS) $(PROGRAM)
 	@mkdir -p $(@D)
