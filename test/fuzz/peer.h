@@ -90,7 +90,7 @@ static void peer_add(struct buf *seed, enum message_type type,
 /* Append a replication message that is about one version. */
 static void peer_add_version(struct buf *seed, enum message_type type,
                              unsigned partition_id, uint64_t version) {
-    uint64_t synced_version = type == MESSAGE_START ? 0 : version;
+    uint64_t synced_version = type == MESSAGE_RESYNC ? 0 : version;
 
     peer_add(seed, type, partition_id, FIRST_VIEW,
              ARGS(version, synced_version), empty_slice);
@@ -109,7 +109,7 @@ static struct buf peer_begin_seed(void) {
              ARGS(machine.now_ms, FIRST_VIEW, true),
              (struct slice){report, sizeof report});
     peer_add_version(&seed, MESSAGE_FETCH, LED_BY_NODE, 0);
-    peer_add_version(&seed, MESSAGE_START, LED_BY_PEER, 0);
+    peer_add_version(&seed, MESSAGE_RESYNC, LED_BY_PEER, 0);
     peer_add_version(&seed, MESSAGE_COMMIT, LED_BY_PEER, 0);
     return seed;
 }
@@ -162,8 +162,7 @@ static void peer_add_seeds(struct slice unused) {
     peer_start_node();
     seed = peer_begin_seed();
     add_sample_records(&seed, FIRST_VERSION, peer_add_append);
-    peer_add_version(&seed, MESSAGE_RETRY, LED_BY_PEER, 0);
-    peer_add_version(&seed, MESSAGE_START, LED_BY_PEER, FIRST_VERSION);
+    peer_add_version(&seed, MESSAGE_CONTINUE, LED_BY_PEER, 0);
     add_seed(&seed);
 
     /* The first version has gone to the write of the node's own client. */
@@ -181,7 +180,7 @@ static void peer_add_seeds(struct slice unused) {
     seed = peer_begin_seed();
     peer_add_version(&seed, MESSAGE_FETCH, COPIED_TO_PEER, 0);
     peer_add_version(&seed, MESSAGE_ACK, COPIED_TO_PEER, 0);
-    peer_add_version(&seed, MESSAGE_START, COPIED_TO_NODE, 0);
+    peer_add_version(&seed, MESSAGE_RESYNC, COPIED_TO_NODE, 0);
     peer_add(&seed, MESSAGE_HEARTBEAT, 0, 0, ARGS(machine.now_ms, FIRST_VIEW),
              empty_slice);
     peer_add(&seed, MESSAGE_VIEW, 0, FIRST_VIEW + 1, ARGS(0),

@@ -38,19 +38,6 @@ struct packet {
     char bytes[]; /* Followed by a zero byte. */
 };
 
-/* What one node has sent to another on a connection; see check_sent_bytes(). */
-struct sent_messages {
-    uint8_t header[16]; /* The beginning of the current message. */
-    size_t offset;      /* How many bytes of that message have been sent. */
-
-    /* For each partition, the FETCH messages of the latest epoch that have not
-     * been answered with START. */
-    struct open_fetches {
-        uint64_t epoch;
-        unsigned count;
-    } fetches[RING_PARTITIONS_MAX];
-};
-
 enum handle_kind { HANDLE_FREE, HANDLE_FILE, HANDLE_LISTENER, HANDLE_SOCKET };
 
 /* What a file descriptor refers to. All machines share one table. */
@@ -70,7 +57,6 @@ struct handle {
     int pending_error;    /* The errno for the next send() or recv(). */
     bool is_broken;       /* That error has been reported. */
     uint64_t writable_at; /* Until then, a slow link accepts no more data. */
-    struct sent_messages sent;
 };
 
 static struct handle handles[MAX_HANDLES];

@@ -234,10 +234,6 @@ static int handle_take_error(struct handle *handle) {
     return error;
 }
 
-/* This is defined in invariants.h. */
-static void check_sent_bytes(struct handle *handle, const uint8_t *bytes,
-                             size_t size);
-
 static ssize_t sys_send(int fd, const void *bytes, size_t size) {
     struct handle *handle = handle_from_fd(fd);
     bool is_etcd = handle_is_etcd_call(handle);
@@ -255,8 +251,7 @@ static ssize_t sys_send(int fd, const void *bytes, size_t size) {
     if (size > 1 && handle->peer != handle && one_in(30)) /* A short write. */
         size = random_between(1, size - 1);
     size = handle_throttle(handle, size);
-    if (handle_is_link(handle))
-        check_sent_bytes(handle, bytes, size);
+
     if (!is_pipe) /* Pipes carry pointers, which differ between executions. */
         digest_add((uint64_t)fd, bytes, size);
 

@@ -77,7 +77,7 @@ static void test_malformed_result_does_not_repeat_a_write(void **state) {
     node = &local_node;
     node->requests.items = &write_request;
     node->requests.count = 1;
-    message.request_id = 1;
+    message.id = 1;
     message.result.status = STATUS_LIMIT;
     handle_result(&link, &message);
     assert_false(request_can_retry(&write_request));
@@ -122,7 +122,7 @@ static void test_unreadable_record_is_not_taken_for_committed(void **state) {
 
     (void)state;
     node = &local_node;
-    node->requests.sweep_started_at = now_ms();
+    node->loop.step_deadline = UINT64_MAX;
     log_init(&log, 0, "log"); /* It has no file, so every read fails. */
     record_encode(&encoded, &record);
     log_index_record(&log, &record);
@@ -144,16 +144,16 @@ static void append_record(struct log *log, uint64_t version) {
     buf_free(&encoded);
 }
 
-/* If RETRY crosses a FETCH, the follower gets two START messages. It may
- * have stored and acknowledged records in between. */
-static void test_second_start_discards_nothing(void **state) {
+/* The answer to an earlier FETCH can arrive late, on the other link. The follower
+ * may have stored and acknowledged records in the meantime. */
+static void test_late_resync_discards_nothing(void **state) {
     static const struct replica_set replicas = {
         .epoch = 1, .count = 2, .slots = {1, 2}};
     static struct partition partition = {.replicas = &replicas};
     static struct node local_node = {.partitions = &partition,
                                      .partition_count = 1};
     struct conn link = {.kind = CONN_LINK_OUTBOUND};
-    struct message message = {.type = MESSAGE_START, .start.version = 0};
+    struct message message = {.type = MESSAGE_RESYNC, .id = 1};
     struct log *log = &partition.log;
     FILE *file = tmpfile();
 
@@ -161,18 +161,14 @@ static void test_second_start_discards_nothing(void **state) {
     node = &local_node;
     assert_non_null(file);
     log_init(log, 0, "log");
-    partition.follower.state = FOLLOWER_HANDSHAKE;
-    partition.follower.link = &link;
-    handle_start(&partition, &message);
-    assert_int_equal(partition.follower.state, FOLLOWER_STREAMING);
-
+    partition.follower = (struct follower){
+        .state = FOLLOWER_STREAMING, .link = &link, .fetch_id = 2};
     log->fd = fileno(file);
     append_record(log, 1);
-    handle_start(&partition, &message);
+    handle_leader_message(&message);
     assert_int_equal(log->last_version, 1);
 
-    /* The leader has gone back to the start, so a new handshake is needed. */
-    assert_int_equal(partition.follower.state, FOLLOWER_IDLE);
+    assert_int_equal(partition.follower.state, FOLLOWER_STREAMING);
     log_forget_records(log);
     fclose(file);
 }
@@ -243,7 +239,7 @@ int main(void) {
         cmocka_unit_test(test_reused_epoch_resets_the_partition),
         cmocka_unit_test(test_record_with_the_highest_version_is_rejected),
         cmocka_unit_test(test_unreadable_record_is_not_taken_for_committed),
-        cmocka_unit_test(test_second_start_discards_nothing),
+        cmocka_unit_test(test_late_resync_discards_nothing),
         cmocka_unit_test(test_discarded_write_is_not_acknowledged),
         cmocka_unit_test(test_forwarded_write_with_a_corrupt_value_is_rejected),
     };

@@ -74,12 +74,11 @@ static void test_lagging_follower_gets_a_write_without_a_tick(void **state) {
     struct progress *progress = leader_add_follower(&partition, 1);
     progress->state = PROGRESS_STREAMING;
     progress->link = &link;
-    progress->next_offset = LOG_HEADER_SIZE;
 
     append_record();
     partitions_step(&node->loop);
 
-    assert_int_equal(progress->next_offset, partition.log.size);
+    assert_int_equal(progress->sent_version, partition.log.last_version);
     buf_free(&link.out);
     buf_free(&node->read_buffer);
 }
