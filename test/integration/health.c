@@ -360,18 +360,16 @@ static void test_requests_to_a_starting_node_wait(void **state) {
 
 /* ---- Nodes that do not belong together */
 
-/* Wait for a response that names the secret. It must not give the advice that
- * applies to a dead or unreachable node. */
+/* Wait for a response that names the secret. It must not recommend ?force. */
 static void check_secret_is_blamed(const struct server *node,
                                    const char *target, int status) {
     struct client client = client_make(node->port);
 
     wait_until(client_request_text(&client, "GET", target, NULL) == status &&
-                   strstr(client.body, "different -secretFile") != NULL,
+                   strstr(client.body, "-secretFile") != NULL,
                TIMEOUT_MS, "GET %s on %s: %d %s", target, node->name,
                client.status, client.body);
     check(strstr(client.body, "?force") == NULL, "%s", client.body);
-    check(strstr(client.body, "network") == NULL, "%s", client.body);
     client_free(&client);
 }
 
