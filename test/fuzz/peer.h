@@ -99,7 +99,7 @@ static void peer_add_version(struct buf *seed, enum message_type type,
 /* Return the messages that open the link, grant a lease and activate the
  * epochs. */
 static struct buf peer_begin_seed(void) {
-    static const uint8_t report[] = "0 0 0 1 100 ";
+    static const uint8_t report[] = "0 0 0 0 0 1 100 ";
     struct buf seed = {0};
 
     peer_add(&seed, MESSAGE_HELLO, 0, FIRST_VIEW,
