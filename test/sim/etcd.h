@@ -88,17 +88,17 @@ static void sim_etcd_store(struct etcd_register *etcd, const char *value) {
  * Return true if the view changed. */
 static bool sim_etcd_execute(struct etcd_register *etcd, const char *request) {
     const char *expected = text_after(request, "\"VALUE\",\"value\":\"");
-    const char *value =
-        text_after(text_after(request, "request_put"), "\"value\":\"");
+    const char *put = text_after(request, "request_put");
     size_t len = strlen(etcd->value);
-    bool is_update = expected == NULL
-                         ? len == 0
-                         : len > 0 &&
-                               strncmp(expected, etcd->value, len) == 0 &&
-                               expected[len] == '"';
+    bool is_expected = expected == NULL
+                           ? len == 0
+                           : len > 0 &&
+                                 strncmp(expected, etcd->value, len) == 0 &&
+                                 expected[len] == '"';
+    bool is_update = put != NULL && is_expected;
 
     if (is_update)
-        sim_etcd_store(etcd, value);
+        sim_etcd_store(etcd, text_after(put, "\"value\":\""));
     if (sim_etcd.revision == ETCD_MAX_REVISIONS)
         run_fail("the view has changed %d times", ETCD_MAX_REVISIONS);
 
