@@ -280,8 +280,9 @@ wait_until_evicted() {
 }
 
 # is_etcd_healthy NODE
+# A sidecar rejects every request that has a Host header.
 is_etcd_healthy() {
-    curl --fail "$(host "$1"):2379/health"
+    curl --fail --http1.0 -H Host: "$(host "$1"):2379/health"
 }
 
 # start_cluster [FLAG...]

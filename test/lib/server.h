@@ -210,6 +210,18 @@ static inline void server_wait_log(const struct server *s, const char *text) {
                s->name, text);
 }
 
+/* A sidecar rejects every request that has a Host header. */
+static inline bool sidecar_is_healthy(int port) {
+    static const char request[] = "GET /health HTTP/1.0\r\n\r\n";
+    struct client c = client_make(port);
+    bool is_healthy = client_connect(&c) &&
+                      client_send(&c, request, strlen(request)) &&
+                      client_read_response(&c, false) == 200;
+
+    client_free(&c);
+    return is_healthy;
+}
+
 /* Return true if a node reports no problem with etcd, and all etcd members that
  * it lists are healthy. We ask each member ourselves, because a node takes a
  * few seconds to notice that a member has failed. */
@@ -223,7 +235,7 @@ static inline bool server_has_healthy_sidecars(const struct server *s) {
          url = strchr(url + 1, ',')) {
         int port = (int)number_after(strstr(url, "//"), ":");
 
-        is_healthy = request_status(port, "GET", "/health") == 200;
+        is_healthy = sidecar_is_healthy(port);
     }
     client_free(&c);
     return is_healthy;
