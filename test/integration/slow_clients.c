@@ -75,17 +75,67 @@ static void test_slow_reader_receives_the_whole_value(void **state) {
     server_stop(node);
 }
 
-static void test_stalled_upload_is_disconnected(void **state) {
+/* Read the response to an upload, which must be a 408 that names `cause`. */
+static void check_upload_timed_out(struct client *c, const char *cause) {
+    int status = client_read_response(c, false);
+
+    check(status == 408, "got status %d", status);
+    check(text_is_one_line(c->body) && strstr(c->body, cause) != NULL,
+          "got: %s", c->body);
+    check(c->will_close, "the connection stays open");
+    client_free(c);
+}
+
+static void test_stalled_upload_gets_408(void **state) {
+    static const char *const requests[] = {
+        "PUT /key HTTP/1.0\r\nContent-Length: 9\r\n\r\nhalf",
+        "PUT /key HTTP/1.0\r\nContent-Length: 9\r\n\r\n",
+        "PUT /key HTTP/1.1\r\nHost: h\r\nTransfer-Encoding: chunked\r\n\r\n"};
+    enum { COUNT = sizeof requests / sizeof requests[0] };
+    struct server *node = start_node_with_fast_clock();
+    struct client uploads[COUNT];
+
+    (void)state;
+    for (int i = 0; i < COUNT; i++) {
+        uploads[i] = client_make(node->port);
+        connect_or_fail(&uploads[i]);
+        send_text(&uploads[i], requests[i]);
+    }
+    for (int i = 0; i < COUNT; i++)
+        check_upload_timed_out(&uploads[i], "nothing arrived for 60 seconds");
+    assert_int_equal(request_status(node->port, "GET", "/key"), 404);
+    server_stop(node);
+}
+
+/* The upload never pauses, but its first chunk would expire. */
+static void test_trickling_large_upload_gets_408(void **state) {
+    static char first_bytes[300000];
     struct server *node = start_node_with_fast_clock();
     struct client c = client_make(node->port);
 
     (void)state;
     connect_or_fail(&c);
-    send_text(&c, "PUT /key HTTP/1.0\r\nContent-Length: 9\r\n\r\nhalf");
-    int status = client_read_response(&c, false);
-    check(status == 408 || status == RESPONSE_CLOSED, "got status %d", status);
+    send_text(&c, "PUT /key HTTP/1.0\r\nContent-Length: 999999\r\n\r\n");
+    client_send(&c, first_bytes, sizeof first_bytes);
 
-    client_free(&c);
+    struct pollfd response = {.fd = c.fd, .events = POLLIN};
+    wait_until(client_send(&c, "x", 1) && poll(&response, 1, 0) == 1,
+               TIMEOUT_MS, "there is no response");
+    check_upload_timed_out(&c, "less than 256 KiB in 60 seconds");
+    server_stop(node);
+}
+
+/* curl looks for the response only when its input continues, here after what is
+ * 90 seconds to the node. The connection must not have been reset by then. */
+static void test_curl_reports_408_after_a_pause(void **state) {
+    struct server *node = start_node_with_fast_clock();
+    struct command_result curl;
+
+    (void)state;
+    run_command(&curl, "(sleep 3; echo) | curl -sSi -T - 127.0.0.1:%d/key",
+                node->port);
+    check(strstr(curl.out, "408 Request Timeout") != NULL, "got: %s%s",
+          curl.out, curl.err);
     server_stop(node);
 }
 
@@ -306,7 +356,9 @@ static void test_node_sleeps_when_its_peer_port_is_full(void **state) {
 int main(void) {
     const struct CMUnitTest tests[] = {
         isolated_test(test_slow_reader_receives_the_whole_value),
-        isolated_test(test_stalled_upload_is_disconnected),
+        isolated_test(test_stalled_upload_gets_408),
+        isolated_test(test_trickling_large_upload_gets_408),
+        isolated_test(test_curl_reports_408_after_a_pause),
         many_clients_test(test_stalled_uploads_stay_within_the_memory_budget),
         many_clients_test(test_small_stalled_uploads_count_toward_the_budget),
         many_clients_test(test_slow_tiny_uploads_are_not_disconnected),
