@@ -128,8 +128,10 @@ static void peer_add_write(struct buf *seed, struct record *record) {
     struct hash hash = index_hash(LED_BY_NODE, record->key);
     struct buf body = {0};
 
-    buf_add_text(&body, "\n\"1\"\n"); /* If-Match and If-None-Match. */
+    buf_add_text(&body, "\n\"1\"\n5\n"); /* If-Match, If-None-Match and TTL. */
     record_encode(&body, record);
+    peer_add(seed, MESSAGE_WATCH, LED_BY_NODE, 1000,
+             ARGS(hash.primary, hash.extra), empty_slice);
     peer_add(seed, MESSAGE_REQUEST, LED_BY_NODE, 1,
              ARGS(REQUEST_WRITE, hash.primary, hash.extra), buf_slice(&body));
     peer_add_version(seed, MESSAGE_ACK, LED_BY_NODE, record->version);
