@@ -15,10 +15,10 @@ static struct view *parse_view_with_status(const char *status) {
     char text[200];
 
     snprintf(text, sizeof text,
-             "estoraje 2 1 2 3 3 1 7\n"
-             "node 0 a b n1 127.0.0.1 8000 9000 zone %s\n"
+             "estoraje %d 1 9 2 3 3 1 0 0 7\n"
+             "node 0 a b n1 127.0.0.1 8000 9000 zone %s 0 0\n"
              "7 0\n",
-             status);
+             DISK_FORMAT, status);
     return view_parse(slice_of(text));
 }
 
@@ -114,7 +114,9 @@ static void test_record_with_the_highest_version_is_rejected(void **state) {
 }
 
 static void test_unreadable_record_is_not_taken_for_committed(void **state) {
-    static struct node local_node = {.partition_count = 1};
+    static struct partition partition;
+    static struct node local_node = {.partitions = &partition,
+                                     .partition_count = 1};
     struct record record = {.version = 5, .key = slice_of("key")};
     struct request request = {.kind = REQUEST_READ};
     struct buf encoded = {0};
