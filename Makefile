@@ -43,7 +43,7 @@ start run restart status stop clear:
 
 # ---------------------------------------------------------------------------
 # Tests. Each .c file in test/unit and test/integration is a cmocka program.
-# The programs, and the server that they start, are built with sanitizers.
+# The server's code is built with sanitizers.
 # ---------------------------------------------------------------------------
 
 CMOCKA_SOURCES = $(wildcard test/integration/*.c test/unit/*.c)
@@ -107,11 +107,12 @@ build/asan/estoraje: $(PROGRAM)
 	$(COMPILE) -o $@ estoraje.c ring.c $(LDLIBS)
 
 # The tests are compiled with -Og, because optimizing them would take
-# longer than running them.
+# longer than running them. An integration test only talks to the server, and
+# sanitizing the test itself would make some of them five times slower.
 build/test/%: test/integration/%.c $(TEST_HEADERS) build/test/faults.so \
     | need-test
 	@mkdir -p $(@D)
-	$(COMPILE) -Og -o $@ $< -lcmocka $(LDLIBS)
+	$(COMPILE) -Og -fno-sanitize=all -o $@ $< -lcmocka $(LDLIBS)
 
 # The library that test/lib/faults.h loads into nodes with LD_PRELOAD.
 build/test/faults.so: SANITIZE =
