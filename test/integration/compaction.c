@@ -123,7 +123,7 @@ static void test_compaction_keeps_up_with_writes(void **state) {
 
 /* ---- Compaction of a corrupt log */
 
-/* A log with a corrupt record cannot be compacted, even if that record has been
+/* A log with a corrupt key cannot be compacted, even if that record has been
  * overwritten. /_ready reports this, and the other logs are still compacted. */
 static void test_corrupt_log_does_not_block_other_logs(void **state) {
     enum { KEY_COUNT = 40, VALUE_BYTES = 50000, OVERWRITES = 4 };
@@ -136,14 +136,9 @@ static void test_corrupt_log_does_not_block_other_logs(void **state) {
     standalone_start(node);
     put_keys(node, KEY_COUNT, value, 201);
     long live_bytes = log_file_size(node, INTACT_PARTITION);
-    for (int round = 0; round < OVERWRITES; round++) {
-        server_stop(node);
-        if (round == 0)
-            file_flip_bit(log_file_path(node, CORRUPT_PARTITION),
-                          VALUE_BYTES / 2, 0);
-        standalone_start(node);
+    corrupt_text(node, "key/");
+    for (int round = 0; round < OVERWRITES; round++)
         put_keys(node, KEY_COUNT, value, 204);
-    }
     free(value);
 
     /* A log may keep as much garbage as live data, or else up to 1 MiB. */
@@ -153,26 +148,27 @@ static void test_corrupt_log_does_not_block_other_logs(void **state) {
     server_stop(node);
 }
 
-static void test_salvaged_log_is_compacted_again(void **state) {
+static void test_corrupt_value_does_not_block_compaction(void **state) {
     enum { KEY_COUNT = 20, VALUE_BYTES = 100000, OVERWRITES = 4 };
     struct server *node = standalone_new("node", 1);
     char *value = repeated_char('v', VALUE_BYTES);
-    struct command_result salvage;
 
     (void)state;
     standalone_start(node);
     check_request(node, "PUT", "/victim", "victim-value", 201);
     put_keys(node, KEY_COUNT, value, 201);
-    server_stop(node);
     corrupt_text(node, "victim-value");
-    run_salvage(&salvage, node->dir);
-    check(salvage.exit_code == 0, "%s", salvage.err);
-
-    standalone_start(node);
+    check_request(node, "GET", "/victim", NULL, 500);
     for (int round = 0; round < OVERWRITES; round++)
         put_keys(node, KEY_COUNT, value, 204);
     wait_for_log_smaller_than(node, 0, 3 * KEY_COUNT * VALUE_BYTES);
+
+    server_kill(node);
+    standalone_start(node);
     check_keys(node, KEY_COUNT, value);
+    check_request(node, "GET", "/victim", NULL, 500);
+    check_request(node, "PUT", "/victim", "new-value", 204);
+    check_value(node, "/victim", "new-value");
     check_value(node, "/_ready", "ready\n");
     free(value);
     server_stop(node);
@@ -183,7 +179,7 @@ int main(void) {
         isolated_test(test_overwrites_and_deletes_are_reclaimed),
         isolated_test(test_compaction_keeps_up_with_writes),
         isolated_test(test_corrupt_log_does_not_block_other_logs),
-        isolated_test(test_salvaged_log_is_compacted_again),
+        isolated_test(test_corrupt_value_does_not_block_compaction),
     };
 
     harness_init(600);

@@ -37,7 +37,6 @@ static void test_missing_log_prevents_startup(void **state) {
 
     const char *report = salvage(node);
     check_report(report, "002.log: missing");
-    check_report(report, "repaired 1 of 4 logs");
     standalone_start(node);
     server_stop(node);
 }
@@ -59,7 +58,7 @@ static void test_emptied_log_prevents_startup(void **state) {
     run_in_data_dir(node, ": >000.log");
     check_startup_fails(node, "000.log is corrupt");
 
-    check_report(salvage(node), "records may be missing");
+    check_report(salvage(node), "000.log: corrupt at byte 0");
     standalone_start(node);
     check_request(node, "PUT", "/first", "first-again", 201);
     server_stop(node);
@@ -95,11 +94,11 @@ static void test_intact_log_is_not_changed(void **state) {
     (void)state;
     server_stop(node);
     run_in_data_dir(node, "cp 000.log original");
-    check_report(salvage(node), "repaired 0 of 1 logs");
+    check(strstr(salvage(node), "000.log") == NULL, "a log was reported");
     run_in_data_dir(node, "cmp 000.log original; test ! -e 000.bad");
 }
 
-static void test_corrupt_value_does_not_revive_an_older_one(void **state) {
+static void test_corrupt_value_affects_only_its_key(void **state) {
     struct server *node = start_node_with_three_keys();
 
     (void)state;
@@ -108,48 +107,41 @@ static void test_corrupt_value_does_not_revive_an_older_one(void **state) {
     server_stop(node);
     corrupt_text(node, "middle-again");
 
-    check_report(salvage(node), "dropped a corrupt value of the key /middle\n");
+    check_report(salvage(node), "a value of the key /middle is corrupt\n");
     standalone_start(node);
     check_value(node, "/first", "first-value");
-    check_request(node, "GET", "/middle", NULL, 404);
+    check_request(node, "GET", "/middle", NULL, 500);
     check_value(node, "/last", "last-again");
+    check_request(node, "DELETE", "/middle", NULL, 204);
+    check_request(node, "GET", "/middle", NULL, 404);
     server_stop(node);
 }
 
-static void test_records_after_corrupt_ones_are_kept(void **state) {
-    struct server *node = start_node_with_three_keys();
-
-    (void)state;
-    check_request(node, "PUT", "/middle", "middle-again", 204);
-    server_stop(node);
-    corrupt_text(node, "first");
-    corrupt_text(node, "middle-value");
-
-    /* The first record has a header of 36 bytes, a key and a value. */
-    check_report(salvage(node), "000.log: dropped 52 bytes at offset 64\n");
-    standalone_start(node);
-    check_value(node, "/middle", "middle-again");
-    check_value(node, "/last", "last-value");
-    check_request(node, "PUT", "/first", "first-again", 201);
-    server_stop(node);
-}
-
-static void test_large_value_with_a_lost_chunk_is_deleted(void **state) {
+/* The manifest of a large value is its last record, and ends with its size. */
+static void test_corrupt_large_values_affect_only_their_keys(void **state) {
     static const char marker[] = "in-the-second-chunk";
     struct server *node = start_node_with_three_keys();
     char *value = repeated_char('L', 3 * CHUNK_BYTES);
 
     (void)state;
     memcpy(value + CHUNK_BYTES, marker, strlen(marker));
-    check_request(node, "PUT", "/broken", value, 201);
+    check_request(node, "PUT", "/bad-chunk", value, 201);
+    check_request(node, "PUT", "/bad-manifest", value, 201);
+    size_t manifest_end = (size_t)log_file_size(node, 0);
     check_request(node, "PUT", "/intact", value, 201);
     server_stop(node);
     corrupt_text(node, marker);
+    file_flip_bit(log_file_path(node, 0), manifest_end - 1, 0);
 
-    check_report(salvage(node), "dropped a corrupt value of the key /broken\n");
+    const char *report = salvage(node);
+    check_report(report, "a part of a large value is corrupt");
+    check_report(report, "a value of the key /bad-manifest is corrupt");
     standalone_start(node);
-    check_request(node, "GET", "/broken", NULL, 404);
+    check_request(node, "GET", "/bad-manifest", NULL, 500);
     check_value(node, "/intact", value);
+    check_request(node, "GET", "/?list", NULL, 200);
+    check_request(node, "DELETE", "/bad-chunk", NULL, 204);
+    check_request(node, "DELETE", "/bad-manifest", NULL, 204);
     free(value);
     server_stop(node);
 }
@@ -163,34 +155,33 @@ static void test_records_survive_a_corrupt_header(void **state) {
     file_flip_bit(log_file_path(node, 0), CLUSTER_ID_OFFSET, 0);
     check_startup_fails(node, "000.log is corrupt at byte 0");
 
-    check_report(salvage(node), "the header was corrupt");
+    check_report(salvage(node), "000.log: corrupt at byte 0");
     standalone_start(node);
     check_value(node, "/first", "first-value");
     check_value(node, "/last", "last-value");
     server_stop(node);
 }
 
-static void test_original_is_kept_and_never_overwritten(void **state) {
+static void test_dropped_bytes_are_saved_and_never_overwritten(void **state) {
     struct server *node = start_node_with_three_keys();
-    struct command_result result;
 
     (void)state;
     server_stop(node);
-    corrupt_text(node, "first");
+    corrupt_text(node, "last");
     run_in_data_dir(node, "cp 000.log original");
-    check_report(salvage(node), "the original is now 000.bad");
-    run_in_data_dir(node, "cmp 000.bad original");
-    check_report(salvage(node), "repaired 0 of 1 logs");
+    check_report(salvage(node), "000.log: corrupt at byte");
+    run_in_data_dir(node, "test -s 000.bad; cp 000.bad first.bad; "
+                          "cat 000.log 000.bad | cmp -i 64 - original");
 
     corrupt_text(node, "middle");
-    run_salvage(&result, node->dir);
-    check(result.exit_code == EXIT_FAILURE, "exit code %d", result.exit_code);
-    check_report(result.err, "000.bad");
-    run_in_data_dir(node, "cmp 000.bad original; rm 000.bad");
+    run_in_data_dir(node, "cp 000.log original");
+    salvage(node);
+    run_in_data_dir(node, "tail -c +$(($(wc -c <000.log) + 1)) original | "
+                          "cat first.bad - | cmp - 000.bad");
 
-    check_report(salvage(node), "repaired 1 of 1 logs");
     standalone_start(node);
-    check_value(node, "/last", "last-value");
+    check_value(node, "/first", "first-value");
+    check_request(node, "PUT", "/middle", "middle-again", 201);
     server_stop(node);
 }
 
@@ -207,7 +198,7 @@ static void test_copy_with_a_newer_header_becomes_usable(void **state) {
     check(result == 0, "cannot truncate the log: %s", strerror(errno));
     check_startup_fails(node, "-salvage");
 
-    check_report(salvage(node), "had been synced");
+    check_report(salvage(node), "000.log: corrupt at byte");
     standalone_start(node);
     check_value(node, "/first", "first-value");
     check_value(node, "/middle", "middle-value");
@@ -304,12 +295,12 @@ static void test_salvaged_replica_fetches_what_it_lost(void **state) {
     print_step("a missing log");
     run_in_data_dir(node, "rm 000.log");
     check_startup_fails(node, "000.log is missing");
-    check_report(salvage(node), "other replicas");
+    check_report(salvage(node), "000.log: missing");
     check_first_node_catches_up(nodes);
 
     print_step("a corrupt value, after which no record may be kept");
     corrupt_text(node, "middle-value");
-    check_report(salvage(node), "000.log: dropped");
+    check_report(salvage(node), "000.log: corrupt at byte");
     check_record_count(node, 1);
     check_first_node_catches_up(nodes);
 
@@ -317,7 +308,7 @@ static void test_salvaged_replica_fetches_what_it_lost(void **state) {
     run_in_data_dir(node, "rm 000.bad");
     file_flip_bit(log_file_path(node, 0), HORIZON_OFFSET, 0);
     check_startup_fails(node, "000.log is corrupt");
-    check_report(salvage(node), "the header was corrupt");
+    check_report(salvage(node), "000.log: corrupt at byte 0");
     check_record_count(node, 0);
     check_first_node_catches_up(nodes);
 }
@@ -400,7 +391,24 @@ static void test_log_with_a_zeroed_header_is_kept(void **state) {
                     "dd if=/dev/zero of=000.log bs=64 count=1 conv=notrunc; "
                     "cp 000.log original");
     check_first_node_catches_up(nodes);
-    check_log_was_kept(nodes[0], "warning discarding a log without a header");
+    check_log_was_kept(nodes[0], "bytes of 000.log to 000.bad");
+}
+
+static void test_only_replica_refuses_an_emptied_log(void **state) {
+    struct server *node = standalone_new("node", 4);
+
+    (void)state;
+    etcd_start();
+    server_add_args(node, "-etcd %s", etcd_url);
+    standalone_start(node);
+    check_request(node, "PUT", "/key", "value", 201);
+    server_stop(node);
+
+    /* The logs that have no records must not look emptied. */
+    standalone_start(node);
+    server_stop(node);
+    run_in_data_dir(node, ": >$(grep -l value ???.log)");
+    check_startup_fails(node, ".log is corrupt at byte 0");
 }
 
 /* Both replicas lose their logs, so only the evicted node has the records. */
@@ -432,17 +440,17 @@ int main(void) {
         isolated_test(test_missing_identity_prevents_startup),
         isolated_test(test_zeroed_header_prevents_founding_a_cluster),
         isolated_test(test_intact_log_is_not_changed),
-        isolated_test(test_corrupt_value_does_not_revive_an_older_one),
-        isolated_test(test_records_after_corrupt_ones_are_kept),
-        isolated_test(test_large_value_with_a_lost_chunk_is_deleted),
+        isolated_test(test_corrupt_value_affects_only_its_key),
+        isolated_test(test_corrupt_large_values_affect_only_their_keys),
         isolated_test(test_records_survive_a_corrupt_header),
-        isolated_test(test_original_is_kept_and_never_overwritten),
+        isolated_test(test_dropped_bytes_are_saved_and_never_overwritten),
         isolated_test(test_copy_with_a_newer_header_becomes_usable),
         isolated_test(test_directory_of_a_running_node_is_rejected),
         isolated_test(test_mistyped_directory_is_not_created),
         isolated_test(test_salvaged_replica_fetches_what_it_lost),
         isolated_test(test_learner_catches_up_from_two_corrupt_replicas),
         isolated_test(test_log_with_a_zeroed_header_is_kept),
+        isolated_test(test_only_replica_refuses_an_emptied_log),
         isolated_test(test_loss_of_the_last_copy_is_logged),
     };
 

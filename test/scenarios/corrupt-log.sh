@@ -25,7 +25,7 @@ tail -n 1 "$dir/n3.log" | grep -qF "$log_name" ||
 
 "$ESTORAJE" -dataPath "$dir/n3" -salvage >"$dir/report" 2>&1 ||
     fail "-salvage failed: $(cat "$dir/report")"
-grep -q "^$log_name: dropped" "$dir/report" ||
+grep -q "^$log_name: corrupt at byte" "$dir/report" ||
     fail "-salvage did not report the loss: $(cat "$dir/report")"
 
 start_cluster_node 3

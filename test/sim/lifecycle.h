@@ -176,7 +176,7 @@ static enum step_result host_call(struct host *host,
 static void host_salvage(struct host *host) {
     char name[DISK_NAME_SIZE];
 
-    /* -salvage refuses to overwrite the originals from an earlier repair. */
+    /* The operator has deleted what an earlier repair saved. */
     for (unsigned id = 0; id < RING_PARTITIONS_MAX; id++) {
         snprintf(name, sizeof name, "%03u.bad", id);
         *sim_disk_entry(&host->disk, name) = NO_INODE;

@@ -506,16 +506,6 @@ static int sys_rename(const char *from, const char *to) {
     return 0;
 }
 
-static int sys_link(const char *from, const char *to) {
-    struct sim_disk *disk = &current_host->disk;
-    int *entry = sim_disk_entry(disk, to);
-
-    if (*entry != NO_INODE)
-        return sys_error(EEXIST);
-    *entry = *sim_disk_entry(disk, from);
-    return 0;
-}
-
 static int sys_unlink(const char *path) {
     struct sim_disk *disk = &current_host->disk;
 
