@@ -441,6 +441,9 @@ static void faults_step(unsigned unused) {
         kind = FAULT_ETCD;
     sim.actor->wake_at = sim.now + random_between(MS, SECOND / 2);
 
+    /* Besides each fault, some wall clock jumps forward or backward. */
+    fault.other->wall_clock_error = random_between(0, sim.max_wall_clock_error);
+
     /* After the loss of a disk, the cluster is not required to survive another
      * fault until it has replaced the lost replicas. */
     if (sim.is_rebuilding_host) {

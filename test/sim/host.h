@@ -62,7 +62,8 @@ struct host {
     unsigned index;
     char name[4];
     char command_line[300], *argv[16];
-    uint64_t clock_offset; /* The monotonic clocks of the hosts differ. */
+    uint64_t clock_offset;     /* The monotonic clocks of the hosts differ. */
+    uint64_t wall_clock_error; /* How far its time of day is ahead. */
 
     struct sim_process process;
     int exit_code;

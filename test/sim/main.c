@@ -11,7 +11,8 @@
  *      and the operator recovers it.
  *   2. Clients send requests while faults are injected: nodes crash, pause,
  *      join and leave, connections break or slow down, and disks fill up or
- *      lose data. Sidecars are killed or lose their directories.
+ *      lose data. Sidecars are killed or lose their directories, and wall clocks
+ *      jump.
  *   3. The faults end. The cluster must converge, and every request must end.
  *   4. Every key is read from every node, and the nodes must agree.
  *   5. The history of all requests must be linearizable.
@@ -101,6 +102,8 @@ static void run_init(uint64_t seed) {
     sim.has_sidecars = one_in(2);
     sim.partition_count = 1u << random_between(0, 2);
     sim.unreliable_host = random_index(HOST_COUNT);
+    sim.has_timed_requests = one_in(3);
+    sim.max_wall_clock_error = one_in(2) ? random_between(0, 3 * SECOND) : 0;
 
     hosts_init();
     workload_init();

@@ -84,6 +84,12 @@ static struct {
      * acknowledged writes, but its replicas must still agree in the end. */
     bool may_lose_writes;
 
+    /* The clients use TTL and ?wait, and pause long enough for both to matter. */
+    bool has_timed_requests;
+
+    /* No two wall clocks differ by more than this, even at different times. */
+    uint64_t max_wall_clock_error;
+
     /* What the faults have done so far. */
     bool has_corrupted_log;
     bool has_cloned_host;

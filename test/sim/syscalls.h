@@ -73,9 +73,10 @@ static void sys_free(void *memory) {
 }
 
 static int sys_clock_gettime(clockid_t clock, struct timespec *result) {
-    uint64_t offset = clock == CLOCK_REALTIME ? 0 : current_host->clock_offset;
+    uint64_t offset = clock == CLOCK_REALTIME ? current_host->wall_clock_error
+                                              : current_host->clock_offset;
 
-    /* Only log lines read the time of day, and logging must not alter a run. */
+    /* Log lines read the time of day, and logging must not alter a run. */
     if (clock != CLOCK_REALTIME && !is_inspecting) {
         interruption_point();
         if (one_in(30)) /* The process was preempted. */
