@@ -1,7 +1,7 @@
 #!/bin/sh
 # Chromium visits pages that try to use a node. Only a page whose origin is in
 # -allowOrigin can write or read. Files that were stored without a Content-Type
-# are displayed instead of downloaded.
+# are displayed instead of downloaded. No page can use the etcd sidecar.
 . test/lib/scenario.sh
 . test/lib/browser.sh
 
@@ -46,6 +46,23 @@ check_other_site() {
         fail "a script from another site can read a key"
 }
 
+# A WebSocket is exempt from CORS, and a POST in the mode no-cors takes effect
+# although the page cannot read the response.
+check_sidecar() {
+    sidecar=$(host 1):2379
+    visit "$OTHER_SITE" "<p>Another site"
+    page_satisfies "new Promise(resolve => {
+        const socket = new WebSocket('ws://$sidecar/v3/kv/range');
+        socket.onopen = () => resolve(false);
+        socket.onerror = () => resolve(true);
+    })" || fail "a script can open a WebSocket to the sidecar"
+    browser_run "return fetch('http://$sidecar/v3/kv/put', {method: 'POST',
+        mode: 'no-cors', body: '{\"key\": \"YQ==\"}'}).then(() => true, () => true)"
+    expect_status 200 --http1.0 -H Host: -d '{"key": "YQ=="}' \
+        "$sidecar/v3/kv/range"
+    not grep -q kvs "$dir/body" || fail "a script can write to the sidecar"
+}
+
 has_handled_form() {
     curl "$STORE/_metrics" | grep -qE 'code="(204|403)"'
 }
@@ -80,7 +97,8 @@ check_picture() {
 }
 
 start_browser
-start_node 1 -partitions 4 -allowOrigin "$ALLOWED_SITE"
+start_node 1 -partitions 4 -allowOrigin "$ALLOWED_SITE" \
+    -initialCluster "n1=http://$(host 1):2380"
 start_node 2 -partitions 4
 start_node 3 -partitions 4
 for node in 1 2 3; do
@@ -91,6 +109,7 @@ expect_status 201 -T "$dir/cat.png" "$STORE/cat.png"
 expect_status 201 -d hello "$STORE/greeting"
 
 check_other_site
+check_sidecar
 check_allowed_site
 check_picture
 pass "only the allowed site could use the node, and the picture was displayed"
