@@ -7,12 +7,13 @@
 #   Setting     Default      Meaning
 #   rows        (all)        The benchmarks to run, from the list below.
 #   runs        5            Runs per measurement.
-#   slowruns    3            The same for the rows that restart nodes.
+#   slowruns    3            The same for the slower rows.
 #   seconds     2            The duration of one run.
 #   keys        200000       The number of keys.
 #   size        1024         The size of a value in bytes.
 #   startkeys   10000000     The number of 100-byte values for `start`.
-#   idlers      5000         The number of idle connections for `idle`.
+#   idlers      5000         The number of connections for `idle` and `waiters`.
+#   expirekeys  1000000      The number of keys that `expiry` expires at once.
 #   nodes       24           The size of the cluster after `growth`, at most 64.
 #   ESTORAJE    ./estoraje   The executable to measure.
 #
@@ -39,6 +40,13 @@
 #   catchup      p99 GET latency on two nodes while the third catches up from
 #                empty logs, relative to normal.
 #   idle         GET throughput with many idle connections, relative to normal.
+#   waiters      GET and PUT throughput with many clients that use ?wait,
+#                relative to as many idle connections.
+#   wake         The time from sending a write until a waiter has its response,
+#                in a cluster of four, on a follower and on a node that is not a
+#                replica.
+#   expiry       How late keys expire on three nodes. Then the slowest GET and
+#                the evictions while many keys expire in the same second.
 #   start        Memory per key, and the time a node takes to become ready when
 #                its logs are in the page cache.
 #   kill, pause  The slowest GET and PUT on two nodes when the third receives
@@ -53,11 +61,11 @@ set -u
 export LC_ALL=C
 cd "$(dirname "$0")/.." || exit 2
 
-ALL_ROWS="cost replicated durable large compact catchup idle start kill pause"
-ALL_ROWS+=" growth"
+ALL_ROWS="cost replicated durable large compact catchup idle waiters wake"
+ALL_ROWS+=" expiry start kill pause growth"
 : "${rows:=$ALL_ROWS}" "${runs:=5}" "${slowruns:=3}" "${seconds:=2}"
 : "${keys:=200000}" "${size:=1024}" "${startkeys:=10000000}" "${idlers:=5000}"
-: "${nodes:=24}" "${ESTORAJE:=./estoraje}"
+: "${expirekeys:=1000000}" "${nodes:=24}" "${ESTORAJE:=./estoraje}"
 
 # Servers are identified by number. The nodes of a cluster count from 1.
 STANDALONE=70
@@ -75,6 +83,8 @@ LARGE_READS_PER_VALUE=8
 CLIENTS_PER_SERVER=64
 GROWTH_KEYS=20000
 APPEND_COUNT=1000
+WAKE_COUNT=50
+LATENESS_COUNT=20
 
 declare -A pids # The background processes, by server number or load name.
 declare -A samples # The results of all runs so far, by "SERIES.QUANTITY".
@@ -104,6 +114,11 @@ fail() {
 # calculate AWK_EXPRESSION
 calculate() {
     awk "BEGIN { printf \"%.10g\", ($1) }"
+}
+
+# not COMMAND...
+not() {
+    ! "$@"
 }
 
 # wait_for COMMAND...
@@ -311,7 +326,7 @@ start_baseline() {
 
 # ---- Load.
 
-# start_load NAME get|put|etcd SERVER...
+# start_load NAME get|put|wait|etcd SERVER...
 # Start wrk in the background with one thread per server. The caller can
 # override $clients (the total number of connections), $duration (in seconds)
 # and $delay_ms (the time that a connection waits before each request).
@@ -431,8 +446,8 @@ compare_cpu() {
 # Do the same as compare_cpu for large values.
 compare_large_cpu() {
     local label=$1 target=$2 mode=$3 run baseline_ns
-    for ((run = 1; run <= runs; run++)); do
-        progress "$label, run $run of $runs"
+    for ((run = 1; run <= slowruns; run++)); do
+        progress "$label, run $run of $slowruns"
         measure_cpu run_large_transfers "$mode" $BASELINE
         baseline_ns=$ns_per_request
         measure_cpu run_large_transfers "$mode" "${@:4}"
@@ -475,8 +490,8 @@ row_replicated() {
 # shellcheck disable=SC2086
 compare_durable() {
     local servers=$1 members=$2 run append_us etcd_rate
-    for ((run = 1; run <= runs; run++)); do
-        progress "run $run of $runs"
+    for ((run = 1; run <= slowruns; run++)); do
+        progress "run $run of $slowruns"
         build/append "$dir/append" $APPEND_COUNT "$size" >"$dir/append.out"
         read_result append
         record_load append
@@ -609,8 +624,8 @@ has_all_idle_connections() {
 row_idle() {
     local run normal_requests
     start_standalone "$keys" "$size"
-    for ((run = 1; run <= runs; run++)); do
-        progress "run $run of $runs"
+    for ((run = 1; run <= slowruns; run++)); do
+        progress "run $run of $slowruns"
         run_load get $STANDALONE
         normal_requests=$requests
 
@@ -624,6 +639,134 @@ row_idle() {
         stop_process idle INT
     done
     report rate "GETs/s with $idlers idle connections (x normal)" '>=' 0.5
+}
+
+# measure_with_bystanders get|wait DELAY_MS
+# Set $get_rate and $put_rate while $idlers other connections are open. Each of
+# those sends a request after DELAY_MS.
+measure_with_bystanders() {
+    clients=$idlers duration=$UNTIL_INTERRUPTED delay_ms=$2 \
+        start_load bystanders "$1" $STANDALONE
+    wait_for has_all_idle_connections
+    run_load put $STANDALONE
+    put_rate=$rate
+    run_load get $STANDALONE
+    get_rate=$rate
+    stop_process bystanders INT
+    read_result bystanders
+    [ "$requests" = 0 ] || fail "$requests requests did not wait"
+    wait_for not has_all_idle_connections
+}
+
+row_waiters() {
+    local run get_rate put_rate idle_get_rate idle_put_rate
+    start_standalone "$keys" "$size"
+    for ((run = 1; run <= slowruns; run++)); do
+        progress "run $run of $slowruns"
+        measure_with_bystanders get $((UNTIL_INTERRUPTED * 1000))
+        idle_get_rate=$get_rate
+        idle_put_rate=$put_rate
+        measure_with_bystanders wait 0
+        record get "$get_rate / $idle_get_rate"
+        record put "$put_rate / $idle_put_rate"
+    done
+    report get "GETs/s with $idlers waiters (x idle connections)" '>=' 1.0
+    report put "PUTs/s with $idlers waiters (x idle connections)" '>=' 1.0
+}
+
+# measure_wake LABEL WRITER_PORT WAITER_PORT
+# Starting curl would take longer than what we measure, so bash sends the
+# requests itself.
+measure_wake() {
+    local run writer waiter started_at woke_at status
+    local headers=$'HTTP/1.1\r\nHost: h\r\nContent-Length: 0\r\n\r\n'
+    for ((run = 1; run <= WAKE_COUNT; run++)); do
+        "${CURL[@]}" -X DELETE "$(url 1)/signal"
+        exec {writer}<>"/dev/tcp/127.0.0.1/$2" {waiter}<>"/dev/tcp/127.0.0.1/$3"
+        printf %s "GET /signal?wait=10 $headers" >&"$waiter"
+        sleep 0.02 # Let the node begin to wait.
+        started_at=$EPOCHREALTIME
+        printf %s "PUT /signal $headers" >&"$writer"
+        read -r _ status _ <&"$waiter"
+        woke_at=$EPOCHREALTIME
+        exec {writer}>&- {waiter}>&-
+        [ "$status" = 200 ] || fail "a waiter got the status $status"
+        record wake "($woke_at - $started_at) * 1000"
+    done
+    report wake "$1" '<=' 5
+}
+
+row_wake() {
+    local node port leader follower third outsider
+    start_cluster 1 "$size"
+    start_node 4 -join "$(url 1)"
+    wait_for has_caught_up 4
+    wait_for has_caught_up 1
+    read -r leader follower third < <("${CURL[@]}" "$(url 1)/_nodes/signal" |
+        sed 's/127\.0\.0\.1//g; s/[^0-9]/ /g')
+    for node in 1 2 3 4; do
+        port=$(client_port $node)
+        if ((port != leader && port != follower && port != third)); then
+            outsider=$port
+        fi
+    done
+    measure_wake "Waking a waiter on a follower (ms)" "$leader" "$follower"
+    measure_wake "Waking a waiter on a non-replica (ms)" "$leader" "$outsider"
+}
+
+# print_lateness KEY
+# Store a key for one second, and print how much longer it lives.
+print_lateness() {
+    local started_at=$EPOCHREALTIME
+    "${CURL[@]}" -d value -H 'TTL: 1' "$(url 1)/$1" --next --noproxy '*' \
+        -H 'If-None-Match: *' "$(url 2)/$1?wait=60"
+    calculate "$EPOCHREALTIME - $started_at - 1" | xargs
+}
+
+# The keys are written at different fractions of a second.
+measure_lateness() {
+    local run
+    for ((run = 1; run <= LATENESS_COUNT; run++)); do
+        print_lateness "late-$run" &
+        sleep 0.05
+    done | sort -g >"$dir/lateness"
+    record earliest "$(head -n 1 "$dir/lateness")"
+    record latest "$(tail -n 1 "$dir/lateness")"
+    report latest "Latest expiry of $LATENESS_COUNT keys (s after the TTL)" '<=' 2
+    report earliest "  Earliest expiry" '>=' 0
+}
+
+# has_at_most_keys COUNT
+has_at_most_keys() {
+    (($("${CURL[@]}" "$(url 1)/_metrics" | sed -n 's/^estoraje_keys //p') <= $1))
+}
+
+# The keys must not be due before all are written. We estimate that time from
+# the permanent keys, which the GETs read.
+row_expiry() {
+    local value_bytes=100 started_at fill_seconds due_at
+    start_cluster 1 $value_bytes
+    measure_lateness
+
+    started_at=$EPOCHREALTIME
+    fill 1 "$keys" $value_bytes
+    fill_seconds=$(calculate \
+        "int(($EPOCHREALTIME - $started_at) * $expirekeys / $keys)")
+    due_at=$((EPOCHSECONDS + 2 * fill_seconds + 5))
+    truncate --size 0 "$dir"/n[123].log
+    DUE_AT=$due_at fill 1 "$expirekeys" $value_bytes
+    if ((EPOCHSECONDS >= due_at)); then
+        print_line "The keys began to expire before all were written."
+    fi
+
+    progress "waiting for $expirekeys keys to expire"
+    clients=8 delay_ms=5 measure_gets_until "has_at_most_keys $keys" 1 2
+    record get "$max_us / 1e6"
+    record evictions "$(grep -ac evicted "$dir/n1.log")"
+    record time "$EPOCHREALTIME - $due_at"
+    report get "Slowest GET while $expirekeys keys expire (s)" '<=' 0.5
+    report evictions "  Views that evict a node" '<=' 0
+    report time "  Time until all are gone (s)"
 }
 
 # memory_bytes NODE
@@ -659,7 +802,7 @@ row_start() {
 # Report the slowest requests on nodes 1 and 2 when COMMAND disables node 3.
 measure_failure() {
     local description=$1 target=$2 run
-    local clients=8 duration=4 delay_ms=5
+    local clients=8 duration=5 delay_ms=5
     start_cluster "$keys" "$size"
     for ((run = 1; run <= slowruns; run++)); do
         progress "run $run of $slowruns"
@@ -689,7 +832,7 @@ pause_process() {
 }
 
 row_kill() {
-    measure_failure "a node is killed" 2 stop_process 3 KILL
+    measure_failure "a node is killed" 3 stop_process 3 KILL
 }
 
 row_pause() {
@@ -764,7 +907,7 @@ print_heading() {
     etcd_version=$(etcd --version | sed -n 's/^etcd Version: //p')
     echo "Machine: $(nproc) x ${cpu_model:-$(uname -m)}, $memory_gb GB," \
         "Linux $(uname -r | cut -d - -f 1), $file_system, etcd $etcd_version"
-    echo "Settings: $runs runs of $seconds s ($slowruns where nodes restart)," \
+    echo "Settings: $runs runs of $seconds s ($slowruns for the slower rows)," \
         "$keys keys, $size-byte values"
     echo
     print_line '' Median Range Target Req/s 'p50 ms' 'p99 ms'

@@ -5,11 +5,13 @@
 -- MODE is one of:
 --   get    Read random keys.
 --   put    Write random keys.
+--   wait   Wait for random keys that never appear.
 --   etcd   Write random keys to etcd, through its HTTP/JSON gateway.
 --   fill   Write every key once, in order, and then exit.
 --
 -- To load several nodes, give one PORT for each wrk thread. If DELAY_MS is set
--- in the environment, each connection waits that long before every request.
+-- in the environment, each connection waits that long before every request. If
+-- DUE_AT is set, fill mode writes other keys, which expire at that Unix time.
 --
 -- Except in fill mode, the script ends by printing the line that result.lua
 -- describes.
@@ -17,6 +19,7 @@
 local print_result = dofile("bench/result.lua")
 
 local HOST = "127.0.0.1"
+local DUE_AT = tonumber(os.getenv("DUE_AT"))
 local COMMON_HEADER = " HTTP/1.1\r\nHost: " .. HOST .. "\r\n"
 local HEALTH_REQUEST = "GET /_health" .. COMMON_HEADER .. "\r\n"
 
@@ -41,11 +44,19 @@ local function random_key()
 end
 
 local function put_request(key)
+    if DUE_AT then
+        local ttl = "\r\nTTL: " .. math.max(DUE_AT - os.time(), 1) .. "\r\n"
+        return "PUT /expiring-" .. key .. put_suffix:gsub("\r\n", ttl, 1)
+    end
     return "PUT " .. key_path(key) .. put_suffix
 end
 
 local function random_get()
     return "GET " .. key_path(random_key()) .. COMMON_HEADER .. "\r\n"
+end
+
+local function random_wait()
+    return "GET /absent-" .. random_key() .. "?wait=60" .. COMMON_HEADER .. "\r\n"
 end
 
 local function random_put()
@@ -88,6 +99,7 @@ end
 local GENERATORS = {
     get = random_get,
     put = random_put,
+    wait = random_wait,
     etcd = random_etcd_put,
     fill = fill_batch,
 }
@@ -113,7 +125,7 @@ function init(args)
     etcd_value = base64_value(value_bytes)
     math.randomseed(os.time() + thread_index)
 
-    request = assert(GENERATORS[mode], "MODE must be get, put, etcd or fill")
+    request = assert(GENERATORS[mode], "MODE must be get, put, wait, etcd or fill")
     if port then
         wrk.thread.addr = wrk.lookup(HOST, port)[1]
     end
