@@ -6,7 +6,7 @@
 . test/lib/scenario.sh
 . test/lib/workload.sh
 
-PAUSE=${PAUSE-22}
+PAUSE=${PAUSE-19}
 
 # explain TEXT...
 explain() {
@@ -25,7 +25,14 @@ next_step() {
 # run COMMAND...
 # Print the command and its output. awk adds the final newline if it is missing.
 run() {
-    printf '\n$ %s\n' "$*"
+    printf '\n$'
+    for word in "$@"; do
+        case $word in
+        *[\ ?*]*) printf " '%s'" "$word" ;;
+        *) printf ' %s' "$word" ;;
+        esac
+    done
+    echo
     "$@" | tr -d '\r' | awk 'NF > 0'
 }
 
@@ -51,12 +58,22 @@ show_nodes() {
         }' | sort
 }
 
+# renew_lock ETAG
+# Renew Alice's lock once a second, until a renewal fails.
+renew_lock() {
+    etag=$1
+    while sleep 1; do
+        etag=$(curl --fail -w '%header{etag}' -d alice -H 'TTL: 5' \
+            -H "If-Match: $etag" "$(url 1)/lock") || return
+    done
+}
+
 echo "== 1. Three nodes form a cluster"
 explain "Each node starts an etcd sidecar. etcd stores the view, which lists" \
     "the nodes and the replicas of each of the 256 partitions. The first node" \
     "creates the view, and the others add themselves to it."
 start_cluster
-show_log 1 'adopted view'
+show_log 1 'adopted view.*;'
 show_nodes 1
 explain "To follow the tour in a browser, open http://$(url 1)/_ring"
 explain "In the source: plan_first_view(), plan_join()"
@@ -89,7 +106,8 @@ explain "In the source: leader_append(), handle_append()," \
 
 next_step "5. The leader is killed"
 explain "We kill n$leader while a client is using the other two nodes. They" \
-    "evict n$leader from every replica set and take over its partitions. A" \
+    "evict n$leader from every replica set and take over its partitions." \
+    "Writes pause for about a second, until its leases have expired. A" \
     "write that is in flight may return 504, which means \"outcome unknown\"."
 start_workload $follower $other_follower
 run kill -9 "$(pid_of "n$leader")"
@@ -130,7 +148,23 @@ show_nodes 4
 explain "In the source: ring_assign(), follower_start_resync()," \
     "plan_surplus_removal()"
 
-next_step "8. The nodes shut down"
+next_step "8. A lock's holder dies, and a waiter takes over"
+explain "Alice creates a key that expires in five seconds, and keeps renewing" \
+    "it. Bob cannot take this lock, and waits for it in vain (304)."
+run curl -i -d alice -H 'TTL: 5' -H 'If-None-Match: *' "$(url 1)/lock"
+spawn alice renew_lock "$(curl -I "$(url 1)/lock" | grep -o '"[0-9a-f]*"')"
+run curl -d bob -H 'TTL: 5' -H 'If-None-Match: *' "$(url 2)/lock"
+run curl -i -H 'If-None-Match: *' "$(url 2)/lock?wait=7"
+explain "Now Alice dies. When her key is due, its leader appends a tombstone," \
+    "which ends Bob's wait (404). His ETag is higher than any of hers, so it" \
+    "can serve as a fencing token."
+run kill -9 "$(pid_of alice)"
+wait_for_exit alice
+run curl -i -m 35 -H 'If-None-Match: *' "$(url 2)/lock?wait=30"
+run curl -i -d bob -H 'TTL: 5' -H 'If-None-Match: *' "$(url 2)/lock"
+explain "In the source: leader_expire(), client_start_watch(), watches_notify()"
+
+next_step "9. The nodes shut down"
 explain "On SIGTERM, a node transfers its leadership and finishes its" \
     "requests before it exits."
 for node in 4 3 2 1; do
