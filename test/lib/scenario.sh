@@ -11,6 +11,7 @@ set -u
 . test/lib/machines.sh
 
 ESTORAJE=${ESTORAJE:-./estoraje}
+README=$PWD/README.md
 EXIT_SKIPPED=77
 FIXED_KEY_COUNT=500
 
@@ -116,6 +117,17 @@ expect_status() {
         fail "curl $* returned $actual_status instead of $expected_status:" \
             "$(head -c 200 "$dir/body")"
     fi
+}
+
+# recipe HEADING NUMBER
+# Print a code block of the README. The first one after the heading is number 1.
+recipe() {
+    awk -v heading="### $1" -v wanted="$2" '
+        /^```/ { is_code = !is_code; number += is_code; next }
+        /^#/ && !is_code { is_section = $0 == heading; number = 0 }
+        is_section && is_code && number == wanted { print; is_found = 1 }
+        END { exit !is_found }' "$README" ||
+        fail "the README has no code block $2 under \"$1\"" >&2
 }
 
 # has_logged NODE PATTERN
