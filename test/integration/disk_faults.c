@@ -154,6 +154,65 @@ static void test_hidden_quota_gives_507_until_it_is_raised(void **state) {
     server_stop(node);
 }
 
+/* ---- Compaction, with a clock that makes a log idle within two seconds */
+
+enum { FAST_CLOCK_SPEED = 30, GARBAGE_KEYS = 90 };
+
+/* Start a node with one log, and store GARBAGE_KEYS values. */
+static struct server *start_node_with_fast_clock(struct client *c) {
+    static char value[1000];
+    struct server *node =
+        server_new_wrapped("node", faults_wrapper(FAST_CLOCK_SPEED));
+
+    server_add_args(node, "-partitions 1");
+    server_start_and_wait(node);
+    *c = client_make(node->port);
+    memset(value, 'v', sizeof value - 1);
+    for (int key = 0; key < GARBAGE_KEYS; key++)
+        check(request_key(c, "PUT", key, value) == 201, "got %d", c->status);
+    return node;
+}
+
+static void delete_a_third(struct client *c) {
+    for (int key = 0; key < GARBAGE_KEYS / 3; key++)
+        check(request_key(c, "DELETE", key, NULL) == 204, "got %d", c->status);
+}
+
+static void test_idle_log_gives_back_a_third(void **state) {
+    struct client c;
+    struct server *node = start_node_with_fast_clock(&c);
+    char path[2 * MAX_PATH];
+
+    (void)state;
+    snprintf(path, sizeof path, "%s/000.log", node->dir);
+    long full_size = file_size(path);
+    delete_a_third(&c);
+    wait_until(file_size(path) < full_size * 3 / 4, TIMEOUT_MS,
+               "the log still has %ld bytes", file_size(path));
+    client_free(&c);
+    server_stop(node);
+}
+
+static void test_failing_compaction_says_why_once(void **state) {
+    enum { TIME_FOR_RETRIES_MS = 200 };
+    struct client c;
+    struct server *node = start_node_with_fast_clock(&c);
+
+    (void)state;
+    fault_enable(node, FAULT_NO_FILE_DESCRIPTORS);
+    delete_a_third(&c);
+    server_wait_log(node, "cannot compact 000.log: Too many open files");
+    sleep_ms(TIME_FOR_RETRIES_MS);
+    fault_disable(node, FAULT_NO_FILE_DESCRIPTORS);
+    server_wait_log(node, "compaction works again");
+
+    char *log = server_log(node);
+    check(text_count(log, "cannot compact") == 1, "%s", log);
+    free(log);
+    client_free(&c);
+    server_stop(node);
+}
+
 /* ---- Disk errors */
 
 static void check_exit_on_disk_error(struct server *node) {
@@ -290,6 +349,8 @@ int main(void) {
         isolated_test(test_writes_continue_while_inodes_are_exhausted),
         isolated_test(test_overwrites_continue_on_a_small_disk),
         isolated_test(test_hidden_quota_gives_507_until_it_is_raised),
+        isolated_test(test_idle_log_gives_back_a_third),
+        isolated_test(test_failing_compaction_says_why_once),
         isolated_test(test_failed_write_ends_the_node),
         isolated_test(test_failed_sync_ends_the_node),
         isolated_test(test_cluster_survives_a_failing_disk),

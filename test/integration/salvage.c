@@ -235,30 +235,15 @@ static void test_mistyped_directory_is_not_created(void **state) {
 
 enum { NODE_COUNT = 3 };
 
-static void wait_for_stable_cluster(struct server *const *nodes) {
-    for (int i = 0; i < NODE_COUNT; i++)
-        wait_until(server_sees_stable_cluster(nodes[i], NODE_COUNT),
-                   2 * TIMEOUT_MS, "%s does not see a stable cluster",
-                   nodes[i]->name);
-}
-
 /* Start a cluster and store three keys in it. */
 static void start_cluster(struct server **nodes, int partitions) {
     etcd_start();
     for (int i = 0; i < NODE_COUNT; i++) {
-        int port = port_reserve_pair();
-        char name[32];
-
-        snprintf(name, sizeof name, "node%d", i);
-        nodes[i] = server_new(name);
-        server_add_args(nodes[i], "-name %s -port %d -peerPort %d", name, port,
-                        port - 1);
-        server_add_args(nodes[i], "-partitions %d -etcd %s", partitions,
-                        etcd_url);
+        nodes[i] = member_new(i, partitions);
         server_start(nodes[i]);
         server_wait_ready(nodes[i]);
     }
-    wait_for_stable_cluster(nodes);
+    members_wait_stable(nodes, NODE_COUNT);
     check_request(nodes[0], "PUT", "/first", "first-value", 201);
     check_request(nodes[0], "PUT", "/middle", "middle-value", 201);
     check_request(nodes[0], "PUT", "/last", "last-value", 201);
@@ -276,7 +261,7 @@ static void check_record_count(const struct server *node, size_t expected) {
 static void check_first_node_catches_up(struct server *const *nodes) {
     server_start(nodes[0]);
     server_wait_ready(nodes[0]);
-    wait_for_stable_cluster(nodes);
+    members_wait_stable(nodes, NODE_COUNT);
     check_value(nodes[0], "/first?stale", "first-value");
     check_value(nodes[0], "/middle?stale", "middle-value");
     check_value(nodes[0], "/last?stale", "last-value");
@@ -314,22 +299,15 @@ static void test_salvaged_replica_fetches_what_it_lost(void **state) {
 }
 
 /* Return the number of partitions that node2 is a replica of, according to
- * another node. */
-static int partitions_on_last_node(const struct server *observer) {
-    struct client c = client_make(observer->port);
-    int status = client_request_text(&c, "GET", "/_cluster_status", NULL);
-
-    check(status == 200, "GET /_cluster_status: %d", status);
-    const char *entry = strstr(c.body, "\"name\":\"node2\"");
-    int count = (int)number_after(entry, "\"partitions\"");
-    client_free(&c);
-    return count;
+ * node0. */
+static long partitions_on_last_node(struct server *const *nodes) {
+    return member_field(nodes[0], nodes[2], "\"partitions\"");
 }
 
 /* Stop node2 and wait for its eviction, so that it returns as a learner. */
 static void evict_last_node(struct server *const *nodes) {
     server_stop(nodes[2]);
-    wait_until(partitions_on_last_node(nodes[0]) == 0, TIMEOUT_MS,
+    wait_until(partitions_on_last_node(nodes) == 0, TIMEOUT_MS,
                "node2 was not evicted");
 }
 
@@ -362,10 +340,10 @@ static void test_learner_catches_up_from_two_corrupt_replicas(void **state) {
     run_in_data_dir(nodes[2], "rm ???.log");
     salvage(nodes[2]);
     server_start(nodes[2]);
-    wait_until(partitions_on_last_node(nodes[0]) == PARTITIONS, TIMEOUT_MS,
-               "node2 has caught up in only %d partitions",
-               partitions_on_last_node(nodes[0]));
-    wait_for_stable_cluster(nodes);
+    wait_until(partitions_on_last_node(nodes) == PARTITIONS, TIMEOUT_MS,
+               "node2 has caught up in only %ld partitions",
+               partitions_on_last_node(nodes));
+    members_wait_stable(nodes, NODE_COUNT);
     for (int i = 0; i < KEYS; i++)
         check_value(nodes[2], numbered_key(i), "value");
 }
@@ -426,10 +404,38 @@ static void test_loss_of_the_last_copy_is_logged(void **state) {
 
     for (int i = 0; i < NODE_COUNT; i++)
         server_start(nodes[i]);
-    wait_for_stable_cluster(nodes);
+    members_wait_stable(nodes, NODE_COUNT);
     char *log = server_log(nodes[2]);
     check_report(log, "warning partition 0 needs a full resync");
     free(log);
+}
+
+/* The other two replicas are lost after node2's eviction. The two new nodes
+ * change the ring, which then assigns node2 only some of its partitions. */
+static void test_evicted_node_keeps_the_last_copy(void **state) {
+    enum { PARTITIONS = 16, KEYS = 200 };
+    struct server *nodes[NODE_COUNT];
+
+    (void)state;
+    start_cluster(nodes, PARTITIONS);
+    for (int i = 0; i < KEYS; i++)
+        check_request(nodes[0], "PUT", numbered_key(i), "value", 201);
+    evict_last_node(nodes);
+    server_kill(nodes[0]);
+    server_kill(nodes[1]);
+
+    struct server *survivors[] = {nodes[2], member_new(3, PARTITIONS),
+                                  member_new(4, PARTITIONS)};
+    for (int i = NODE_COUNT - 1; i >= 0; i--) {
+        server_start(survivors[i]);
+        wait_until(member_field(survivors[i], survivors[i], "\"leads\"") >= 0,
+                   TIMEOUT_MS, "%s has not joined", survivors[i]->name);
+    }
+    check_request(nodes[2], "DELETE", "/_nodes/delete/node0?force", NULL, 202);
+    check_request(nodes[2], "DELETE", "/_nodes/delete/node1?force", NULL, 202);
+    members_wait_stable(survivors, NODE_COUNT);
+    for (int i = 0; i < KEYS; i++)
+        check_value(survivors[1], numbered_key(i), "value");
 }
 
 int main(void) {
@@ -451,6 +457,7 @@ int main(void) {
         isolated_test(test_learner_catches_up_from_two_corrupt_replicas),
         isolated_test(test_log_with_a_zeroed_header_is_kept),
         isolated_test(test_only_replica_refuses_an_emptied_log),
+        isolated_test(test_evicted_node_keeps_the_last_copy),
         isolated_test(test_loss_of_the_last_copy_is_logged),
     };
 

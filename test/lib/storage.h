@@ -19,6 +19,45 @@ static inline void standalone_start(struct server *node) {
     server_wait_ready(node);
 }
 
+/* Create the node "nodeNUMBER" of a cluster. etcd_start() must have been
+ * called. */
+static inline struct server *member_new(int number, int partitions) {
+    int port = port_reserve_pair();
+    char name[32];
+
+    snprintf(name, sizeof name, "node%d", number);
+    struct server *node = server_new(name);
+    node->port = port;
+    server_add_args(node, "-name %s -port %d -peerPort %d", name, port,
+                    port - 1);
+    server_add_args(node, "-partitions %d -etcd %s", partitions, etcd_url);
+    return node;
+}
+
+static inline void members_wait_stable(struct server *const *nodes, int count) {
+    for (int i = 0; i < count; i++)
+        wait_until(server_sees_stable_cluster(nodes[i], (size_t)count),
+                   2 * TIMEOUT_MS, "%s does not see a stable cluster",
+                   nodes[i]->name);
+}
+
+/* Return a number from a member's entry in the observer's /_cluster_status, or
+ * -1 if there is no such entry. `field` includes its quotes. */
+static inline long member_field(const struct server *observer,
+                                const struct server *member,
+                                const char *field) {
+    struct client c = client_make(observer->port);
+    const char *entry = NULL;
+    char name[MAX_PATH];
+
+    snprintf(name, sizeof name, "\"name\":\"%s\",\"host\"", member->name);
+    if (client_request_text(&c, "GET", "/_cluster_status", NULL) == 200)
+        entry = strstr(c.body, name);
+    long number = entry != NULL ? (long)number_after(entry, field) : -1;
+    client_free(&c);
+    return number;
+}
+
 /* Wait for the outcome of server_start(). Return true if the node logs that it
  * is ready, or false if it exits. In that case, check that the exit code is 1
  * and that the error names the data directory. */
