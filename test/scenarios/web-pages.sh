@@ -57,7 +57,8 @@ check_sidecar() {
         socket.onerror = () => resolve(true);
     })" || fail "a script can open a WebSocket to the sidecar"
     browser_run "return fetch('http://$sidecar/v3/kv/put', {method: 'POST',
-        mode: 'no-cors', body: '{\"key\": \"YQ==\"}'}).then(() => true, () => true)"
+        mode: 'no-cors', body: JSON.stringify({key: 'YQ=='})})
+        .then(() => true, () => true)"
     expect_status 200 --http1.0 -H Host: -d '{"key": "YQ=="}' \
         "$sidecar/v3/kv/range"
     not grep -q kvs "$dir/body" || fail "a script can write to the sidecar"
