@@ -20,21 +20,21 @@
 enum start_mode { START_EXTERNAL, START_JOIN, START_FOUNDER, START_MODES };
 
 static void start_cluster_node(enum start_mode mode) {
-    static const char *const flags[] = {
+    static const char *const node_flags[] = {
         [START_EXTERNAL] = "-etcd http://127.0.0.9:2379",
         [START_JOIN] = "-join http://127.0.0.9:8000",
         [START_FOUNDER] = "-initialCluster node1=http://127.0.0.1:2380"};
 
-    start_node(flags[mode]);
+    start_node(node_flags[mode]);
 }
 
 /* Wait for the node's next call, and respond to it. */
 static void etcd_respond(struct slice response) {
-    for (int i = 0; i < CALL_TICKS_MAX && node->etcd.conn == NULL; i++)
+    for (int i = 0; i < CALL_TICKS_MAX && etcd->conn == NULL; i++)
         run_ticks(1);
-    if (node->etcd.conn == NULL)
+    if (etcd->conn == NULL)
         return;
-    int fd = node->etcd.conn->fd;
+    int fd = etcd->conn->fd;
     deliver(fd, response);
     deliver_end(fd);
     run_ticks(1);
@@ -55,7 +55,7 @@ static void etcd_format_response(struct buf *out, struct slice view_text) {
 static void etcd_respond_with_view(struct slice view_text) {
     struct buf response = {0};
 
-    if (node->flags.join != NULL && node->etcd.seeds.count == 0)
+    if (flags.join != NULL && etcd->seeds.count == 0)
         etcd_respond(slice_of(URLS_RESPONSE));
     etcd_format_response(&response, view_text);
     etcd_respond(buf_slice(&response));
@@ -74,11 +74,12 @@ static struct slice sample_view(unsigned number, unsigned generation,
     bool runs_etcd = generation != GENERATION_EXTERNAL;
 
     buf_printf(&text, "estoraje %d %" PRIx64 " %" PRIx64 " 2 3 2 %d 0 %u %u\n",
-               DISK_FORMAT, node->cluster.id, node->cluster.lineage, PARTITION_COUNT, generation, number);
+               DISK_FORMAT, cluster.id, cluster.lineage, PARTITION_COUNT,
+               generation, number);
     buf_printf(&text,
                "node 0 %" PRIx64 " %" PRIx64
                " node1 127.0.0.1 8000 9000 a Ready 2379 %d\n",
-               node->self.directory_id, node->self.incarnation, runs_etcd);
+               self.directory_id, self.incarnation, runs_etcd);
     if (peer_status != NULL)
         buf_printf(&text,
                    "node 1 %x %x peer 127.0.0.2 8000 9000 b %s 2379 %d\n",

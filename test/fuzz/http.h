@@ -42,14 +42,14 @@ static void http_fuzz(struct slice input) {
     run_process(http_send_input, input);
 }
 
-static void http_add_seed(const char *requests) {
+static void http_add_seed(const char *samples) {
     static const uint8_t piece_lens[] = {0, 7};
 
     for (size_t i = 0; i < ARRAY_LENGTH(piece_lens); i++) {
         struct buf seed = {0};
 
         buf_add(&seed, &piece_lens[i], 1);
-        buf_add_text(&seed, requests);
+        buf_add_text(&seed, samples);
         add_seed(&seed);
     }
 }

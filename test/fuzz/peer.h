@@ -15,7 +15,7 @@ static void peer_start_node(void) {
     run_ticks(1);
     etcd_respond_with_view(
         sample_view(FIRST_VIEW, GENERATION_EXTERNAL, "Ready", SAMPLE_SETS));
-    if (node->my_slot == NO_SLOT)
+    if (my_slot == NO_SLOT)
         fuzz_fail("the node has not adopted the sample view");
 }
 
@@ -103,8 +103,7 @@ static struct buf peer_begin_seed(void) {
     struct buf seed = {0};
 
     peer_add(&seed, MESSAGE_HELLO, 0, FIRST_VIEW,
-             ARGS(PEER_ID, node->self.incarnation, cluster_token()),
-             empty_slice);
+             ARGS(PEER_ID, self.incarnation, cluster_token()), empty_slice);
     peer_add(&seed, MESSAGE_HEARTBEAT_REPLY, 0, 0,
              ARGS(machine.now_ms, FIRST_VIEW, true),
              (struct slice){report, sizeof report});

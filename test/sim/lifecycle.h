@@ -88,12 +88,13 @@ static void host_lose_power(struct host *host, uint64_t booted_at) {
         network_block(host->index, machine, booted_at);
 }
 
-static void host_replace_disk(struct host *host, const struct sim_disk *disk) {
-    bool is_backup = disk == &host->backup;
+static void host_replace_disk(struct host *host,
+                              const struct sim_disk *source) {
+    bool is_backup = source == &host->backup;
 
     trace("fault: the disk of %s is replaced with %s", host->name,
           is_backup ? "its backup" : "an empty one");
-    sim_disk_copy(&host->disk, disk);
+    sim_disk_copy(&host->disk, source);
 
     /* The backup may hold a node id that has since been removed. */
     if (is_backup)
@@ -165,8 +166,14 @@ static enum step_result host_call(struct host *host,
                                   void (*function)(struct host *)) {
     current_host = host;
     step_result = STEP_COMPLETED;
+    if (host_is_running(host))
+        server_state_load(host->process.node);
+    else
+        server_state_clear();
     if (setjmp(step_start) == 0)
         function(host);
+    if (host_is_running(host))
+        server_state_save(host->process.node);
     current_host = NULL;
     return step_result;
 }

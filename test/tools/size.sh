@@ -127,6 +127,18 @@ check_functions() {
         END { exit failed }'
 }
 
+# The simulation swaps the server's variables when it switches between nodes.
+check_variables() {
+    sed -nE 's/^static [^(=]*[ *]([a-z_]+)(\[.*\])?;.*/\1/p
+        s/^\} \*?([a-z_]+)(\[.*\])?;.*/\1/p' estoraje.c >"$tmp/variables"
+    while read -r variable; do
+        grep -q "const .* $variable;" estoraje.c && continue
+        grep -qF "X($variable)" test/lib/server_state.h && continue
+        echo "FAILED: test/lib/server_state.h does not list $variable."
+        return 1
+    done <"$tmp/variables"
+}
+
 tmp=$(mktemp -d)
 trap 'rm -rf "$tmp"' EXIT
 trap 'exit 130' INT TERM HUP
@@ -135,4 +147,5 @@ print_table
 status=0
 check_tokens || status=1
 check_functions || status=1
+check_variables || status=1
 exit $status

@@ -8,6 +8,8 @@
 #include "../../estoraje.c"
 #undef main
 
+#include "../lib/server_state.h"
+
 #include <setjmp.h>
 
 #include <cmocka.h>
@@ -17,15 +19,14 @@ static const struct replica_set without_us = {7, 2, {1, 2}};
 static const struct replica_set led_by_us = {8, 3, {0, 1, 2}};
 
 static int set_up_started_node(void **state) {
-    static struct node local_node;
     static struct view view;
 
     (void)state;
-    node = &local_node;
-    node->view = &view;
-    node->cluster.replication_factor = 3;
-    node->runtime = 2 * PEER_TIMEOUT_MS;
-    node->peers[1].last_heard_runtime = node->runtime;
+    server_state_reset();
+    current_view = &view;
+    cluster.replication_factor = 3;
+    runtime = 2 * PEER_TIMEOUT_MS;
+    peers[1].last_heard_runtime = runtime;
     return 0;
 }
 

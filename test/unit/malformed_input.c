@@ -7,6 +7,8 @@
 #include "../../estoraje.c"
 #undef main
 
+#include "../lib/server_state.h"
+
 #include <setjmp.h>
 
 #include <cmocka.h>
@@ -34,18 +36,15 @@ static void test_unknown_member_status_is_rejected(void **state) {
 
 /* A view can name a generation of etcd, but no member that runs it. */
 static void test_etcd_without_members_is_not_called(void **state) {
-    static struct node local_node;
-
     (void)state;
-    node = &local_node;
-    etcd_step(&node->etcd);
-    assert_int_equal(node->etcd.call, CALL_NONE);
+    server_state_reset();
+    etcd_step();
+    assert_int_equal(etcd->call, CALL_NONE);
 }
 
 /* The body of an error is not verified. If it looks like a record, the value
  * may extend beyond the body. */
 static void test_error_is_not_taken_for_a_chunk(void **state) {
-    static struct node local_node;
     struct conn conn = {.kind = CONN_CLIENT,
                         .is_scheduled = true,
                         .client = {.state = CLIENT_DOWNLOAD, .value_end = 100}};
@@ -53,7 +52,7 @@ static void test_error_is_not_taken_for_a_chunk(void **state) {
     struct buf encoded = {0};
 
     (void)state;
-    node = &local_node;
+    server_state_reset();
     record_encode(&encoded, &record);
     struct result result = {.status = 404,
                             .body = {encoded.data, RECORD_HEADER_SIZE}};
@@ -64,7 +63,6 @@ static void test_error_is_not_taken_for_a_chunk(void **state) {
 }
 
 static void test_malformed_result_does_not_repeat_a_write(void **state) {
-    static struct node local_node;
     struct conn client = {.kind = CONN_CLIENT};
     struct conn link = {.kind = CONN_LINK_OUTBOUND};
     struct request write_request = {.kind = REQUEST_WRITE,
@@ -74,9 +72,9 @@ static void test_malformed_result_does_not_repeat_a_write(void **state) {
     struct message message = {.type = MESSAGE_RESULT};
 
     (void)state;
-    node = &local_node;
-    node->requests.items = &write_request;
-    node->requests.count = 1;
+    server_state_reset();
+    requests.items = &write_request;
+    requests.count = 1;
     message.id = 1;
     message.result.status = STATUS_LIMIT;
     handle_result(&link, &message);
@@ -85,7 +83,6 @@ static void test_malformed_result_does_not_repeat_a_write(void **state) {
 
 /* This can happen after etcd has been restored from an old snapshot. */
 static void test_reused_epoch_resets_the_partition(void **state) {
-    static struct node local_node;
     static struct view view = {
         .replica_sets = {{.epoch = 7, .count = 2, .slots = {1, 0}}}};
     const struct replica_set previous = {
@@ -93,8 +90,8 @@ static void test_reused_epoch_resets_the_partition(void **state) {
     struct partition partition = {.replicas = &previous};
 
     (void)state;
-    node = &local_node;
-    node->view = &view;
+    server_state_reset();
+    current_view = &view;
     partition_begin_epoch(&partition);
     assert_int_equal(partition.leader.follower_count, 1);
     partition_apply_view(&partition);
@@ -102,12 +99,11 @@ static void test_reused_epoch_resets_the_partition(void **state) {
 }
 
 static void test_record_with_the_highest_version_is_rejected(void **state) {
-    static struct node local_node;
     struct record record = {.version = UINT64_MAX};
     struct buf encoded = {0};
 
     (void)state;
-    node = &local_node;
+    server_state_reset();
     record_encode(&encoded, &record);
     assert_false(record_decode(buf_slice(&encoded), &record));
     buf_free(&encoded);
@@ -115,16 +111,16 @@ static void test_record_with_the_highest_version_is_rejected(void **state) {
 
 static void test_unreadable_record_is_not_taken_for_committed(void **state) {
     static struct partition partition;
-    static struct node local_node = {.partitions = &partition,
-                                     .partition_count = 1};
     struct record record = {.version = 5, .key = slice_of("key")};
     struct request request = {.kind = REQUEST_READ};
     struct buf encoded = {0};
     struct log log;
 
     (void)state;
-    node = &local_node;
-    node->loop.step_deadline = UINT64_MAX;
+    server_state_reset();
+    partitions = &partition;
+    partition_count = 1;
+    loop.step_deadline = UINT64_MAX;
     log_init(&log, 0, "log"); /* It has no file, so every read fails. */
     record_encode(&encoded, &record);
     log_index_record(&log, &record);
@@ -152,15 +148,15 @@ static void test_late_resync_discards_nothing(void **state) {
     static const struct replica_set replicas = {
         .epoch = 1, .count = 2, .slots = {1, 2}};
     static struct partition partition = {.replicas = &replicas};
-    static struct node local_node = {.partitions = &partition,
-                                     .partition_count = 1};
     struct conn link = {.kind = CONN_LINK_OUTBOUND};
     struct message message = {.type = MESSAGE_RESYNC, .id = 1};
     struct log *log = &partition.log;
     FILE *file = tmpfile();
 
     (void)state;
-    node = &local_node;
+    server_state_reset();
+    partitions = &partition;
+    partition_count = 1;
     assert_non_null(file);
     log_init(log, 0, "log");
     partition.follower = (struct follower){
@@ -181,9 +177,6 @@ test_forwarded_write_with_a_corrupt_value_is_rejected(void **state) {
     static const struct replica_set replicas = {.epoch = 1, .count = 1};
     static struct partition partition = {.replicas = &replicas,
                                          .state = PARTITION_ACTIVE};
-    static struct node local_node = {.partitions = &partition,
-                                     .partition_count = 1,
-                                     .disk = {.free_bytes = UINT32_MAX}};
     struct write_payload payload = {
         .record = {.key = slice_of("key"), .value = slice_of("value")}};
     struct request request = {.kind = REQUEST_WRITE, .is_from_peer = true};
@@ -191,7 +184,10 @@ test_forwarded_write_with_a_corrupt_value_is_rejected(void **state) {
     FILE *file = tmpfile();
 
     (void)state;
-    node = &local_node;
+    server_state_reset();
+    partitions = &partition;
+    partition_count = 1;
+    disk.free_bytes = UINT32_MAX;
     assert_non_null(file);
     log_init(&partition.log, 0, "log");
     partition.log.fd = fileno(file);
@@ -216,13 +212,13 @@ static void test_discarded_write_is_not_acknowledged(void **state) {
     static const struct replica_set replicas = {
         .epoch = 2, .count = 2, .slots = {1, 0}};
     static struct partition partition = {.replicas = &replicas};
-    static struct node local_node = {.partitions = &partition,
-                                     .partition_count = 1};
     struct request request = {
         .kind = REQUEST_WRITE, .state = REQUEST_APPENDED, .outcome.version = 5};
 
     (void)state;
-    node = &local_node;
+    server_state_reset();
+    partitions = &partition;
+    partition_count = 1;
     log_init(&partition.log, 0, "log");
     partition.log.last_version = 5;
     assert_false(request_is_invalidated(&partition, &request));

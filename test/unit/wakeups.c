@@ -7,6 +7,8 @@
 #include "../../estoraje.c"
 #undef main
 
+#include "../lib/server_state.h"
+
 #include <setjmp.h>
 
 #include <cmocka.h>
@@ -16,15 +18,13 @@ static struct partition partition;
 
 /* Make this node the leader of one active partition with an unnamed log. */
 static int set_up_leader(void **state) {
-    static struct node local_node;
     char path[] = "/tmp/estoraje-wakeups-XXXXXX";
 
     (void)state;
-    node = &local_node;
-    memset(node, 0, sizeof *node);
-    node->partitions = &partition;
-    node->partition_count = 1;
-    node->loop.step_deadline = UINT64_MAX;
+    server_state_reset();
+    partitions = &partition;
+    partition_count = 1;
+    loop.step_deadline = UINT64_MAX;
     partition = (struct partition){.replicas = &only_us,
                                    .state = PARTITION_ACTIVE,
                                    .is_log_verified = true};
@@ -32,12 +32,12 @@ static int set_up_leader(void **state) {
     partition.log.fd = mkstemp(path);
     partition.log.size = LOG_HEADER_SIZE;
     unlink(path);
-    return pipe(node->workers.job_pipe);
+    return pipe(workers.job_pipe);
 }
 
 static int tear_down_leader(void **state) {
     (void)state;
-    buf_free(&node->write_buffer);
+    buf_free(&write_buffer);
     log_forget_records(&partition.log);
     return 0;
 }
@@ -52,13 +52,12 @@ static void test_durable_write_starts_its_sync_without_a_tick(void **state) {
     struct job *job;
 
     (void)state;
-    node->sync_always = true;
+    sync_always = true;
     append_record();
-    partitions_step(&node->loop);
+    partitions_step();
 
     assert_true(partition.log.has_job);
-    assert_int_equal(read(node->workers.job_pipe[0], &job, sizeof job),
-                     sizeof job);
+    assert_int_equal(read(workers.job_pipe[0], &job, sizeof job), sizeof job);
     assert_int_equal(job->last_version, partition.log.last_version);
     free(job);
 }
@@ -70,17 +69,17 @@ static void test_lagging_follower_gets_a_write_without_a_tick(void **state) {
 
     (void)state;
     append_record();
-    node->loop.is_partition_scheduled[0] = false;
+    loop.is_partition_scheduled[0] = false;
     struct progress *progress = leader_add_follower(&partition, 1);
     progress->state = PROGRESS_STREAMING;
     progress->link = &link;
 
     append_record();
-    partitions_step(&node->loop);
+    partitions_step();
 
     assert_int_equal(progress->sent_version, partition.log.last_version);
     buf_free(&link.out);
-    buf_free(&node->read_buffer);
+    buf_free(&read_buffer);
 }
 
 /* A heartbeat on the busy data link arrives after a later one on the heartbeat
@@ -90,8 +89,8 @@ static void test_overtaken_heartbeat_does_not_delay_an_epoch(void **state) {
     struct conn link = {.remote.slot = 1};
 
     (void)state;
-    node->view = &view;
-    node->peers[1].lease_granted_until = UINT64_MAX;
+    current_view = &view;
+    peers[1].lease_granted_until = UINT64_MAX;
     peer_exchange_views(&link, only_us.epoch);
     peer_exchange_views(&link, only_us.epoch - 1);
 
