@@ -75,6 +75,22 @@ static void test_slow_reader_receives_the_whole_value(void **state) {
     server_stop(node);
 }
 
+/* Each partition takes one iteration of the event loop, which is 21 seconds to
+ * this node. So the listing sends nothing for twice the timeout for clients. */
+static void test_long_search_for_a_prefix_does_not_time_out(void **state) {
+    struct server *node = server_new_wrapped("node", faults_wrapper(30));
+
+    (void)state;
+    server_add_args(node, "-partitions 8");
+    server_start_and_wait(node);
+    fault_enable(node, FAULT_LITTLE_CPU);
+    char *keys = list_keys(node->port, "&prefix=rare");
+    assert_string_equal(keys, "");
+    free(keys);
+    fault_disable(node, FAULT_LITTLE_CPU);
+    server_stop(node);
+}
+
 /* Read the response to an upload, which must be a 408 that names `cause`. */
 static void check_upload_timed_out(struct client *c, const char *cause) {
     int status = client_read_response(c, false);
@@ -356,6 +372,7 @@ static void test_node_sleeps_when_its_peer_port_is_full(void **state) {
 int main(void) {
     const struct CMUnitTest tests[] = {
         isolated_test(test_slow_reader_receives_the_whole_value),
+        isolated_test(test_long_search_for_a_prefix_does_not_time_out),
         isolated_test(test_stalled_upload_gets_408),
         isolated_test(test_trickling_large_upload_gets_408),
         isolated_test(test_curl_reports_408_after_a_pause),
