@@ -110,6 +110,21 @@ static void sim_disk_create(struct sim_disk *disk, const char *name) {
         *entry = sim_disk_new_inode(disk);
 }
 
+/* Return the total size of the files that have a name or are open. */
+static size_t sim_disk_used_bytes(const struct sim_disk *disk) {
+    size_t used = 0;
+
+    for (int number = 1; number <= disk->last_inode; number++) {
+        bool exists = disk->inodes[number].open_count > 0;
+
+        for (int i = 0; i < DISK_MAX_NAMES && !exists; i++)
+            exists = disk->cached[i] == number;
+        if (exists)
+            used += disk->inodes[number].size;
+    }
+    return used;
+}
+
 static bool sim_disk_is_empty(const struct sim_disk *disk) {
     return disk->last_inode == NO_INODE;
 }

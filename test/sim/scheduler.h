@@ -51,7 +51,8 @@ enum script {
     SCRIPT_NONE,
     SCRIPT_POWER_CUT,
     SCRIPT_REPEATED_PAUSES,
-    SCRIPT_LOST_ETCD
+    SCRIPT_LOST_ETCD,
+    SCRIPT_SMALL_DISKS
 };
 
 /* The state of the current run. */

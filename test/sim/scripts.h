@@ -111,6 +111,87 @@ static void script_lost_etcd(void) {
     run_until_converged();
 }
 
+/* ---- Small disks. A client fills them with records that are hardly larger than
+ * their tombstones, and deletes keys in the order of a listing. No delete may be
+ * rejected, and writes must resume. */
+
+#define FILLER_KEY_LENGTH 100
+
+static char script_response[SMALL_DISK_BYTES];
+
+/* Send a request without a body to a random founder, and run the cluster until
+ * the response has ended. Return its status. */
+static int script_request(const char *method, const char *target) {
+    const struct host *host = &hosts[random_index(INITIAL_NODE_COUNT)];
+    char request[2 * FILLER_KEY_LENGTH];
+    size_t length = 0;
+
+    sim.actor = &sim.actors[FAULT_ACTOR];
+    int fd = workload_connect(host);
+    if (fd < 0)
+        return 0;
+    int size = snprintf(request, sizeof request, "%s /%s HTTP/1.0\r\n\r\n",
+                        method, target);
+    packet_send(handle_from_fd(fd)->peer, PACKET_DATA, request, (size_t)size);
+
+    /* The script polls, so no actor needs to be woken by the response. */
+    struct actor nobody = {0};
+    handle_from_fd(fd)->reader = &nobody;
+    for (ssize_t received = -1; received != 0 && !run_has_failed();) {
+        run_for(MS);
+        received = sys_recv(fd, script_response + length,
+                            sizeof script_response - length - 1);
+        if (received > 0)
+            length += (size_t)received;
+    }
+    script_response[length] = '\0';
+    sim.actor = &sim.actors[FAULT_ACTOR];
+    sys_close(fd);
+    return length > 0 ? atoi(script_response + strlen("HTTP/1.1 ")) : 0;
+}
+
+/* Delete the next `count` keys of a listing, and return the remaining lines. */
+static char *script_delete_lines(char *lines, unsigned count) {
+    for (; count > 0 && !run_has_failed(); count--) {
+        lines[FILLER_KEY_LENGTH] = '\0';
+        int status = script_request("DELETE", lines);
+        if (status != 204)
+            run_fail("a delete on a small disk got status %d", status);
+        lines += FILLER_KEY_LENGTH + 1;
+    }
+    return lines;
+}
+
+static void script_small_disks(void) {
+    static char lines[SMALL_DISK_BYTES];
+    char key[FILLER_KEY_LENGTH + 1];
+    unsigned count = 0;
+    int status;
+
+    do
+        snprintf(key, sizeof key, "f%0*u", FILLER_KEY_LENGTH - 1, count++);
+    while ((status = script_request("PUT", key)) == 201);
+    count--;
+    if (status != 507 || script_request("GET", "?list&prefix=f") != 200) {
+        run_fail("filling the disks ended with status %d", status);
+        return;
+    }
+    strcpy(lines, text_after(script_response, "\r\n\r\n"));
+    if (strlen(lines) != count * (FILLER_KEY_LENGTH + 1)) {
+        run_fail("a listing does not have all of its %u keys", count);
+        return;
+    }
+
+    char *rest = script_delete_lines(lines, count / 2);
+    uint64_t deadline = sim.now + CONVERGENCE_TIMEOUT;
+    while (script_request("PUT", key) != 201 && !run_has_failed())
+        if (sim.now > deadline)
+            run_fail("deleting half of the keys has freed no space");
+
+    /* The last few keys of the listing stay for the rest of the run. */
+    script_delete_lines(rest, count - count / 2 - count / 10);
+}
+
 /* ---- Choosing and running a script. */
 
 /* Choose the script of a run, once its other parameters have been drawn. */
@@ -121,6 +202,8 @@ static void script_init(void) {
         sim.script = SCRIPT_REPEATED_PAUSES;
     else if (sim.has_sidecars && one_in(30))
         sim.script = SCRIPT_LOST_ETCD;
+    else if (one_in(50))
+        sim.script = SCRIPT_SMALL_DISKS;
 
     /* A firewall is a fault too. It can keep a node that has booted from
      * reaching its leader for several seconds. */
@@ -143,6 +226,9 @@ static void script_run(void) {
         break;
     case SCRIPT_LOST_ETCD:
         script_lost_etcd();
+        break;
+    case SCRIPT_SMALL_DISKS:
+        script_small_disks();
         break;
     }
     sim.script = SCRIPT_NONE;

@@ -439,6 +439,17 @@ static ssize_t sys_pread(int fd, void *buffer, size_t size, off_t offset) {
     return (ssize_t)size;
 }
 
+/* During SCRIPT_SMALL_DISKS, the files on a disk must fit into SMALL_DISK_BYTES.
+ * The file system is twice as large, because the server's margin depends on
+ * that. */
+#define SMALL_DISK_BYTES (100 * 1024)
+
+static size_t small_disk_free_bytes(const struct host *host) {
+    size_t used = sim_disk_used_bytes(&host->disk);
+
+    return used < SMALL_DISK_BYTES ? SMALL_DISK_BYTES - used : 0;
+}
+
 static ssize_t sys_pwrite(int fd, const void *bytes, size_t size,
                           off_t offset) {
     struct host *host = current_host;
@@ -447,6 +458,9 @@ static ssize_t sys_pwrite(int fd, const void *bytes, size_t size,
     size_t growth = inode_growth(file, start + size);
 
     interruption_point();
+    if (sim.script == SCRIPT_SMALL_DISKS &&
+        growth > small_disk_free_bytes(host))
+        return sys_error(ENOSPC);
     if (host_disk_is_full(host) && growth > host->freed_bytes) {
         errno = one_in(2) ? ENOSPC : EDQUOT;
         if (host->freed_bytes == 0 || one_in(2))
@@ -537,6 +551,15 @@ static int sys_statvfs(struct statvfs *result) {
     bool appears_full = host_disk_is_full(current_host) && !is_quota;
     fsblkcnt_t free_blocks = PLENTY_OF_BLOCKS;
 
+    if (sim.script == SCRIPT_SMALL_DISKS) {
+        fsblkcnt_t free_bytes = small_disk_free_bytes(current_host);
+
+        *result = (struct statvfs){.f_frsize = 1,
+                                   .f_blocks = 2 * SMALL_DISK_BYTES,
+                                   .f_bfree = free_bytes,
+                                   .f_bavail = free_bytes};
+        return 0;
+    }
     if (appears_full)
         free_blocks = 0;
     else if (sim.now < current_host->disk_nearly_full_until)
