@@ -348,14 +348,22 @@ static void test_requests_to_a_starting_node_wait(void **state) {
     for (int key = 0; key < DELETES; key++)
         deletes[key] = send_to_c("DELETE", key);
 
-    /* A load balancer's check does not wait. */
-    int status = request_status(c->port, "GET", "/_ready");
-    check(status == 503, "/_ready returned %d", status);
-
     server_resume(etcd);
     check_response(&get, 200);
     for (int key = 0; key < DELETES; key++)
         check_response(&deletes[key], 204);
+}
+
+/* A node that cannot join stops holding its clients, and says why. */
+static void test_node_that_cannot_join_still_responds(void **state) {
+    (void)state;
+    server_kill(etcd);
+    server_stop(c);
+    server_start(c);
+    struct client get = send_to_c("GET", 0);
+    check_response(&get, 503);
+    assert_int_equal(request_status(c->port, "GET", "/_health"), 200);
+    server_wait_response(c, "/_ready", 503, "etcd", TIMEOUT_MS);
 }
 
 /* ---- Nodes that do not belong together */
@@ -428,6 +436,7 @@ int main(void) {
         cluster_test(test_gauges_count_what_is_wrong),
         cluster_test(test_isolated_node_is_not_ready),
         cluster_test(test_requests_to_a_starting_node_wait),
+        cluster_test(test_node_that_cannot_join_still_responds),
         cluster_test(test_wrong_secret_is_named),
         cluster_test(test_other_peer_protocol_is_rejected_and_named),
     };
