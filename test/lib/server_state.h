@@ -29,6 +29,10 @@
     X(next_rejection_warning_at) \
     X(untracked_leases_until) \
     X(partitions) \
+    X(leases) \
+    X(logs) \
+    X(partition_timers) \
+    X(watches) \
     X(partition_count) \
     X(last_message_id) \
     X(last_file_id) \
