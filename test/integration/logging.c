@@ -118,7 +118,7 @@ static void test_partition_states_are_logged_only_with_debug(void **state) {
     server_add_args(nodes[NODE1], "-debug");
     node_start(NODE1);
     wait_for_log(NODE1, "debug partition 0 is waiting: epoch=");
-    wait_for_log(NODE1, "debug partition 0 is recovering: epoch=");
+    wait_for_log(NODE1, "debug partition 0 is reconciling: epoch=");
     wait_for_log(NODE1, "debug partition 0 is active: epoch=");
 
     cluster_wait_stable();

@@ -91,3 +91,29 @@ static inline void server_state_reset(void) {
     proposal = memset(&no_proposal, 0, sizeof no_proposal);
     etcd = memset(&no_etcd, 0, sizeof no_etcd);
 }
+
+/* Make `partition` the node's only one, and return its log, which is empty and
+ * has no file. */
+static inline struct log *
+server_state_set_partition(struct partition *partition) {
+    static struct log log;
+
+    log_init(&log, 0, "log");
+    partition->log = &log.state;
+    partitions = partition;
+    partition_count = 1;
+    logs = &log;
+    return &log;
+}
+
+/* Empty the queue of a link, and return the outcome in the RESULT that was on
+ * it, or OUTCOME_COUNT if there was none. */
+static inline enum outcome server_state_sent_outcome(struct conn *link) {
+    const size_t args_offset = MESSAGE_HEADER_SIZE - 8 * MESSAGE_ARGS;
+    uint64_t outcome = OUTCOME_COUNT;
+
+    if (link->out.len > 0)
+        outcome = get64(link->out.data + args_offset);
+    buf_free(&link->out);
+    return (enum outcome)outcome;
+}

@@ -18,11 +18,15 @@
 static const struct replica_set without_us = {7, 2, {1, 2}};
 static const struct replica_set led_by_us = {8, 3, {0, 1, 2}};
 
+static struct partition partition;
+
 static int set_up_started_node(void **state) {
     static struct view view;
 
     (void)state;
     server_state_reset();
+    partition = (struct partition){0};
+    server_state_set_partition(&partition);
     current_view = &view;
     cluster.replication_factor = 3;
     runtime = 2 * PEER_TIMEOUT_MS;
@@ -31,37 +35,34 @@ static int set_up_started_node(void **state) {
 }
 
 /* Return how many replicas remain if we become the leader and plan a view. */
-static unsigned replicas_after_evictions(struct partition *partition) {
+static unsigned replicas_after_evictions(void) {
     struct replica_set next = led_by_us;
 
-    partition->replicas = &led_by_us;
-    partition_begin_epoch(partition);
-    plan_evictions(partition, &next);
+    partition.replicas = &led_by_us;
+    partition_begin_epoch(&partition);
+    plan_replica_set(&partition, &next);
     return next.count;
 }
 
 static void test_booting_node_waits_for_a_missing_replica(void **state) {
-    struct partition partition = {0};
-
     (void)state;
-    assert_int_equal(replicas_after_evictions(&partition), 3);
+    assert_int_equal(replicas_after_evictions(), 3);
 }
 
 static void test_promoted_learner_evicts_at_once(void **state) {
-    struct partition partition = {.replicas = &without_us,
-                                  .follower.state = FOLLOWER_STREAMING};
-    const struct message commit = {.type = MESSAGE_COMMIT};
-
     (void)state;
-    handle_commit(&partition, &commit);
-    assert_int_equal(replicas_after_evictions(&partition), 2);
+    partition.replicas = &without_us;
+    partition_begin_epoch(&partition);
+    assert_int_equal(replicas_after_evictions(), 2);
 }
 
 int main(void) {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(test_booting_node_waits_for_a_missing_replica),
-        cmocka_unit_test(test_promoted_learner_evicts_at_once),
+        cmocka_unit_test_setup(test_booting_node_waits_for_a_missing_replica,
+                               set_up_started_node),
+        cmocka_unit_test_setup(test_promoted_learner_evicts_at_once,
+                               set_up_started_node),
     };
 
-    return cmocka_run_group_tests(tests, set_up_started_node, NULL);
+    return cmocka_run_group_tests(tests, NULL, NULL);
 }

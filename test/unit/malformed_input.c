@@ -54,7 +54,7 @@ static void test_error_is_not_taken_for_a_chunk(void **state) {
     (void)state;
     server_state_reset();
     record_encode(&encoded, &record);
-    struct result result = {.status = 404,
+    struct result result = {.outcome = OUTCOME_ABSENT,
                             .body = {encoded.data, RECORD_HEADER_SIZE}};
     download_handle_chunk(&conn, &result);
     assert_int_equal(conn.out.len, 0);
@@ -63,11 +63,12 @@ static void test_error_is_not_taken_for_a_chunk(void **state) {
 }
 
 static void test_malformed_result_does_not_repeat_a_write(void **state) {
-    struct conn client = {.kind = CONN_CLIENT};
+    struct conn origin = {.kind = CONN_LINK_INBOUND, .is_scheduled = true};
     struct conn link = {.kind = CONN_LINK_OUTBOUND};
     struct request write_request = {.kind = REQUEST_WRITE,
                                     .state = REQUEST_FORWARDED,
-                                    .origin = &client,
+                                    .is_from_peer = true,
+                                    .origin = &origin,
                                     .forwarding = {.id = 1, .link = &link}};
     struct message message = {.type = MESSAGE_RESULT};
 
@@ -76,9 +77,9 @@ static void test_malformed_result_does_not_repeat_a_write(void **state) {
     requests.items = &write_request;
     requests.count = 1;
     message.id = 1;
-    message.result.status = STATUS_LIMIT;
-    handle_result(&link, &message);
-    assert_false(request_can_retry(&write_request));
+    message.result.outcome = OUTCOME_COUNT;
+    handle_result(&message);
+    assert_int_equal(server_state_sent_outcome(&origin), OUTCOME_UNKNOWN);
 }
 
 /* This can happen after etcd has been restored from an old snapshot. */
@@ -91,6 +92,7 @@ static void test_reused_epoch_resets_the_partition(void **state) {
 
     (void)state;
     server_state_reset();
+    server_state_set_partition(&partition);
     current_view = &view;
     partition_begin_epoch(&partition);
     assert_int_equal(partition.leader.follower_count, 1);
@@ -112,22 +114,22 @@ static void test_record_with_the_highest_version_is_rejected(void **state) {
 static void test_unreadable_record_is_not_taken_for_committed(void **state) {
     static struct partition partition;
     struct record record = {.version = 5, .key = slice_of("key")};
-    struct request request = {.kind = REQUEST_READ};
+    struct request request = {.kind = REQUEST_READ, .partition = &partition};
     struct buf encoded = {0};
-    struct log log;
 
     (void)state;
     server_state_reset();
-    partitions = &partition;
-    partition_count = 1;
     loop.step_deadline = UINT64_MAX;
-    log_init(&log, 0, "log"); /* It has no file, so every read fails. */
+
+    /* The log has no file, so every read fails. */
+    struct log *log = server_state_set_partition(&partition);
     record_encode(&encoded, &record);
-    log_index_record(&log, &record);
+    log_index_record(log, &record);
     request.hash = key_hash(record.key);
-    read_evaluate(&log, &request);
-    assert_int_equal(request.outcome.version, record.version);
-    log_forget_records(&log);
+    read_evaluate(&request);
+    assert_int_equal(request.evaluation.version, record.version);
+    log_forget_records(log);
+    buf_free(&read_buffer);
     buf_free(&encoded);
 }
 
@@ -150,23 +152,18 @@ static void test_late_resync_discards_nothing(void **state) {
     static struct partition partition = {.replicas = &replicas};
     struct conn link = {.kind = CONN_LINK_OUTBOUND};
     struct message message = {.type = MESSAGE_RESYNC, .id = 1};
-    struct log *log = &partition.log;
     FILE *file = tmpfile();
 
     (void)state;
     server_state_reset();
-    partitions = &partition;
-    partition_count = 1;
     assert_non_null(file);
-    log_init(log, 0, "log");
-    partition.follower = (struct follower){
-        .state = FOLLOWER_STREAMING, .link = &link, .fetch_id = 2};
+    struct log *log = server_state_set_partition(&partition);
+    partition.follower.stream = (struct stream){STREAM_FLOWING, &link, 2};
     log->fd = fileno(file);
     append_record(log, 1);
-    handle_leader_message(&message);
-    assert_int_equal(log->last_version, 1);
-
-    assert_int_equal(partition.follower.state, FOLLOWER_STREAMING);
+    partition_on_message(&partition, &link, 1, &message);
+    assert_int_equal(log->state.last_version, 1);
+    assert_int_equal(partition.follower.stream.state, STREAM_FLOWING);
     log_forget_records(log);
     fclose(file);
 }
@@ -179,29 +176,32 @@ test_forwarded_write_with_a_corrupt_value_is_rejected(void **state) {
                                          .state = PARTITION_ACTIVE};
     struct write_payload payload = {
         .record = {.key = slice_of("key"), .value = slice_of("value")}};
-    struct request request = {.kind = REQUEST_WRITE, .is_from_peer = true};
+    struct conn link = {.is_scheduled = true};
+    struct request request = {.kind = REQUEST_WRITE,
+                              .partition = &partition,
+                              .is_from_peer = true,
+                              .origin = &link};
     struct buf body = {0};
     FILE *file = tmpfile();
 
     (void)state;
     server_state_reset();
-    partitions = &partition;
-    partition_count = 1;
     disk.free_bytes = UINT32_MAX;
     assert_non_null(file);
-    log_init(&partition.log, 0, "log");
-    partition.log.fd = fileno(file);
+    struct log *log = server_state_set_partition(&partition);
+    log->fd = fileno(file);
     write_payload_encode(&body, &payload);
+    request.origin_body = buf_slice(&body);
 
     body.data[body.len - 1] ^= 1;
-    write_execute(&partition, &request, buf_slice(&body));
-    assert_int_equal(request.outcome.error, ERR_UNAVAILABLE);
-    assert_int_equal(partition.log.last_version, 0);
+    request_execute(&request);
+    assert_int_equal(server_state_sent_outcome(&link), OUTCOME_UNAVAILABLE);
+    assert_int_equal(log->state.last_version, 0);
 
     body.data[body.len - 1] ^= 1;
-    write_execute(&partition, &request, buf_slice(&body));
+    request_execute(&request);
     assert_int_equal(request.state, REQUEST_APPENDED);
-    log_forget_records(&partition.log);
+    log_forget_records(log);
     buf_free(&body);
     fclose(file);
 }
@@ -212,20 +212,24 @@ static void test_discarded_write_is_not_acknowledged(void **state) {
     static const struct replica_set replicas = {
         .epoch = 2, .count = 2, .slots = {1, 0}};
     static struct partition partition = {.replicas = &replicas};
-    struct request request = {
-        .kind = REQUEST_WRITE, .state = REQUEST_APPENDED, .outcome.version = 5};
+    struct request request = {.kind = REQUEST_WRITE,
+                              .state = REQUEST_APPENDED,
+                              .partition = &partition,
+                              .evaluation.version = 5};
+    struct conn link = {.is_scheduled = true};
+    const struct message resync = {.type = MESSAGE_RESYNC};
 
     (void)state;
     server_state_reset();
-    partitions = &partition;
-    partition_count = 1;
-    log_init(&partition.log, 0, "log");
-    partition.log.last_version = 5;
-    assert_false(request_is_invalidated(&partition, &request));
+    struct log *log = server_state_set_partition(&partition);
+    log->state.last_version = 5;
+    assert_false(request_is_invalidated(&request));
 
-    assert_true(partition_discard_log(&partition));
-    partition.log.last_version = 6;
-    assert_true(request_is_invalidated(&partition, &request));
+    partition.follower.stream = (struct stream){STREAM_REQUESTED, &link, 1};
+    follower_on_resync(&partition, &resync);
+    buf_free(&link.out);
+    log->state.last_version = 6;
+    assert_true(request_is_invalidated(&request));
 }
 
 int main(void) {

@@ -15,6 +15,7 @@
 
 static const struct replica_set only_us = {7, 1, {0}};
 static struct partition partition;
+static struct log *the_log;
 
 /* Make this node the leader of one active partition with an unnamed log. */
 static int set_up_leader(void **state) {
@@ -22,15 +23,12 @@ static int set_up_leader(void **state) {
 
     (void)state;
     server_state_reset();
-    partitions = &partition;
-    partition_count = 1;
     loop.step_deadline = UINT64_MAX;
     partition = (struct partition){.replicas = &only_us,
                                    .state = PARTITION_ACTIVE,
                                    .is_log_verified = true};
-    log_init(&partition.log, 0, "log");
-    partition.log.fd = mkstemp(path);
-    partition.log.size = LOG_HEADER_SIZE;
+    the_log = server_state_set_partition(&partition);
+    the_log->fd = mkstemp(path);
     unlink(path);
     return pipe(workers.job_pipe);
 }
@@ -38,14 +36,13 @@ static int set_up_leader(void **state) {
 static int tear_down_leader(void **state) {
     (void)state;
     buf_free(&write_buffer);
-    log_forget_records(&partition.log);
+    log_forget_records(the_log);
     return 0;
 }
 
 static void append_record(void) {
-    assert_int_equal(
-        leader_append_deletion(&partition, RECORD_TOMBSTONE, slice_of("key")),
-        0);
+    assert_true(
+        leader_append_deletion(&partition, RECORD_TOMBSTONE, slice_of("key")));
 }
 
 static void test_durable_write_starts_its_sync_without_a_tick(void **state) {
@@ -56,9 +53,9 @@ static void test_durable_write_starts_its_sync_without_a_tick(void **state) {
     append_record();
     partitions_step();
 
-    assert_true(partition.log.has_job);
+    assert_true(the_log->has_job);
     assert_int_equal(read(workers.job_pipe[0], &job, sizeof job), sizeof job);
-    assert_int_equal(job->last_version, partition.log.last_version);
+    assert_int_equal(job->last_version, partition.log->last_version);
     free(job);
 }
 
@@ -70,14 +67,14 @@ static void test_lagging_follower_gets_a_write_without_a_tick(void **state) {
     (void)state;
     append_record();
     loop.is_partition_scheduled[0] = false;
-    struct progress *progress = leader_add_follower(&partition, 1);
-    progress->state = PROGRESS_STREAMING;
-    progress->link = &link;
+    struct progress *progress =
+        leader_add_follower(&partition.leader, 1, ROLE_LEARNER);
+    progress->stream = (struct stream){STREAM_FLOWING, &link, 1};
 
     append_record();
     partitions_step();
 
-    assert_int_equal(progress->sent_version, partition.log.last_version);
+    assert_int_equal(progress->sent_version, partition.log->last_version);
     buf_free(&link.out);
     buf_free(&read_buffer);
 }
@@ -86,15 +83,20 @@ static void test_lagging_follower_gets_a_write_without_a_tick(void **state) {
  * link. The partition must not have to wait for yet another heartbeat. */
 static void test_overtaken_heartbeat_does_not_delay_an_epoch(void **state) {
     static struct view view;
-    struct conn link = {.remote.slot = 1};
+    const struct replica_set entered = {6, 2, {0, 1}};
+    struct message heartbeat = {.type = MESSAGE_HEARTBEAT};
 
     (void)state;
     current_view = &view;
-    peers[1].lease_granted_until = UINT64_MAX;
-    peer_exchange_views(&link, only_us.epoch);
-    peer_exchange_views(&link, only_us.epoch - 1);
+    leases[1].granted_until = UINT64_MAX;
+    view.number = only_us.epoch;
+    assert_false(leases_allow_epoch(&entered, only_us.epoch));
 
-    assert_true(partition_can_join_epoch(&partition));
+    heartbeat.heartbeat.view_number = only_us.epoch;
+    lease_grant(1, &heartbeat);
+    heartbeat.heartbeat.view_number = entered.epoch;
+    lease_grant(1, &heartbeat);
+    assert_true(leases_allow_epoch(&entered, only_us.epoch));
 }
 
 #define LEADER_TEST(test) \
