@@ -46,7 +46,7 @@ static void append_record(void) {
 }
 
 static void test_durable_write_starts_its_sync_without_a_tick(void **state) {
-    struct job *job;
+    struct file_job *job;
 
     (void)state;
     sync_always = true;
