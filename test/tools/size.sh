@@ -1,25 +1,20 @@
 #!/bin/sh
-# Report the size of each chapter of estoraje.c (make check-size).
+# Report the size of each part and chapter of estoraje.c (make check-size).
 #
-# The exit status is 1 if estoraje.c has too many tokens or if any C function
-# in the project has too many lines. Size is measured in tokens so that
-# comments, long names and blank lines cost nothing. To get below the limit,
-# remove a mechanism instead of packing the code.
+# The exit status is 1 if estoraje.c has too many tokens, if Part I has outgrown
+# its boundary, or if any C function in the project has too many lines. Size is
+# measured in tokens so that comments, long names and blank lines cost nothing.
+# To get below the limit, remove a mechanism instead of packing the code.
 set -eu
 cd "$(dirname "$0")/../.."
 
-TOKENS_TARGET=50000
-TOKENS_LIMIT=56000
+TOKENS_LIMIT=54000
 FUNCTION_LINES_LIMIT=70
+PART_ONE_LINES_LIMIT=3000
+PART_ONE_NEEDS_LIMIT=35
 
-# The core is the set of chapters that hold the distributed algorithm.
-CORE_CHAPTERS='Log storage
-Heartbeats and leases
-Replication
-Compaction
-Reconfiguration
-etcd
-Request processing'
+# The headers of ISO C that offer no input, output, clock, signal or thread.
+PART_ONE_HEADERS='<(assert|ctype|float|limits|stdarg|stdbool|stddef|stdint|string)\.h>|"ring\.h"'
 
 # A token is a string, a character constant, a name or number, an operator of
 # several characters, or any other single character.
@@ -35,21 +30,40 @@ count_tokens() {
     gcc -fpreprocessed -dD -E -P "$1" 2>/dev/null | grep -oE "$TOKEN" | wc -l
 }
 
-# Write each chapter to $tmp/NN.c and its title to $tmp/NN.title. A chapter
-# begins with a comment that has at least five dashes before the title.
+# Write each chapter to $tmp/PART-NN.c and its title to $tmp/PART-NN.title, and
+# the title of each part to $tmp/PART.part. A part begins with a comment that has
+# at least five equals signs before the title, and a chapter with five dashes.
+# The file's opening comment counts toward Part I.
 split_into_chapters() {
-    awk -v tmp="$tmp" '
+    awk -v tmp="$tmp" -v has_parts="$(grep -c '= Part II:' estoraje.c)" '
+        function heading(    text) {
+            text = $0
+            sub(/^\/\* [-=]+ */, "", text)
+            sub(/ *\*\/$/, "", text)
+            return text
+        }
         function begin_chapter(title) {
-            prefix = sprintf("%s/%02d", tmp, chapters++)
+            prefix = sprintf("%s/%d-%02d", tmp, part, chapters++)
             print title >(prefix ".title")
         }
-        BEGIN { begin_chapter("(Introduction)") }
-        /^\/\* -----/ {
-            title = $0
-            sub(/^\/\* -+ */, "", title)
-            sub(/ *\*\/$/, "", title)
-            begin_chapter(title)
+        BEGIN {
+            part = 1
+            begin_chapter("(Introduction)")
         }
+        /^\/\* =====/ {
+            if (has_seen_part) {
+                part++
+                begin_chapter("(Introduction)")
+            }
+            has_seen_part = 1
+            print heading() >(tmp "/" part ".part")
+        }
+        !has_parts && /^#include <ctype.h>/ {
+            part++
+            begin_chapter("(Introduction)")
+            print "The rest" >(tmp "/" part ".part")
+        }
+        /^\/\* -----/ { begin_chapter(heading()) }
         { print >(prefix ".c") }' estoraje.c
 }
 
@@ -64,21 +78,17 @@ print_file_row() {
 }
 
 print_table() {
-    split_into_chapters
-    : >"$tmp/core"
-    print_row Chapter Tokens Lines
-    for chapter in "$tmp"/[0-9]*.c; do
-        title=$(cat "${chapter%.c}.title")
-        if echo "$CORE_CHAPTERS" | grep -qxF "$title"; then
-            cat "$chapter" >>"$tmp/core"
-            title="$title *"
-        fi
-        print_file_row "$title" "$chapter"
+    print_row "" Tokens Lines
+    for title in "$tmp"/*.part; do
+        part=${title%.part}
+        cat "$part"-*.c >"$part.c"
+        print_file_row "$(cat "$title")" "$part.c"
+        for chapter in "$part"-*.c; do
+            print_file_row "  $(cat "${chapter%.c}.title")" "$chapter"
+        done
+        echo
     done
-    mv "$tmp/core" "$tmp/core.c"
     cat ring.c ring.h >"$tmp/ring.c"
-    echo
-    print_file_row "Core (the chapters marked *)" "$tmp/core.c"
     print_file_row "All of estoraje.c" estoraje.c
     print_file_row "ring.c and ring.h" "$tmp/ring.c"
     echo
@@ -90,13 +100,61 @@ check_tokens() {
         echo "FAILED: could not count tokens; check that gcc is installed."
         return 1
     fi
-    echo "estoraje.c has $tokens tokens" \
-        "(target $TOKENS_TARGET, limit $TOKENS_LIMIT)."
+    echo "estoraje.c has $tokens tokens (limit $TOKENS_LIMIT)."
     if [ "$tokens" -gt $TOKENS_LIMIT ]; then
         echo "FAILED: estoraje.c exceeds the limit of $TOKENS_LIMIT tokens."
         return 1
     fi
 }
+
+# ---- The boundary of Part I, which print_table has written to $tmp/1.c.
+
+check_part_one_length() {
+    lines=$(wc -l <"$tmp/1.c")
+    echo "Part I ends at line $lines (limit $PART_ONE_LINES_LIMIT)."
+    if [ "$lines" -gt $PART_ONE_LINES_LIMIT ]; then
+        echo "FAILED: Part I is too long."
+        return 1
+    fi
+}
+
+check_part_one_headers() {
+    if grep -E '^ *# *include' "$tmp/1.c" | grep -vE "$PART_ONE_HEADERS" |
+        sed 's/^/FAILED: Part I must not have this line: /' | grep .; then
+        return 1
+    fi
+}
+
+# Compile Part I by itself. The functions that it calls but does not define are
+# then the object's undefined symbols. Those that it has declared as static are
+# the ones that it needs from the other parts, and -aux-info lists them.
+check_part_one_needs() {
+    if ! gcc -std=c11 -O0 -fkeep-static-functions -I. -c -o "$tmp/1.o" \
+        -Werror=implicit-function-declaration -aux-info "$tmp/declared" \
+        "$tmp/1.c" 2>"$tmp/errors"; then
+        echo "FAILED: Part I does not compile alone:"
+        grep error "$tmp/errors" | sed "s|$tmp/1.c|estoraje.c|" | head -n 5
+        return 1
+    fi
+    grep -F "$tmp/1.c:" "$tmp/declared" >"$tmp/own"
+    count=0
+    for name in $(nm -u "$tmp/1.o" | awk '{ print $NF }'); do
+        if grep -q " static [^(]*[ *]$name (" "$tmp/own"; then
+            count=$((count + 1))
+        elif grep -q "[ *]$name (" "$tmp/own"; then
+            echo "FAILED: Part I declares the external function $name()."
+            return 1
+        fi
+    done
+    echo "Part I compiles alone, and needs $count functions from the other" \
+        "parts (limit $PART_ONE_NEEDS_LIMIT)."
+    if [ $count -gt $PART_ONE_NEEDS_LIMIT ]; then
+        echo "FAILED: Part I needs too many functions."
+        return 1
+    fi
+}
+
+# ---- Functions and variables.
 
 # Print "LINES NAME FILE:LINE" for every C function, longest first. This relies
 # on the layout that `make check` enforces: a function's name is on a line that
@@ -143,9 +201,13 @@ tmp=$(mktemp -d)
 trap 'rm -rf "$tmp"' EXIT
 trap 'exit 130' INT TERM HUP
 
+split_into_chapters
 print_table
 status=0
 check_tokens || status=1
+check_part_one_length || status=1
+check_part_one_headers || status=1
+check_part_one_needs || status=1
 check_functions || status=1
 check_variables || status=1
 exit $status
