@@ -60,7 +60,7 @@ test_failure_eviction_return_and_promotion_are_logged(void **state) {
     (void)state;
     node_kill(NODE3);
     for (int node = NODE1; node <= NODE2; node++) {
-        wait_for_log(node, "warning node node3 is unreachable: ");
+        wait_for_log(node, "warning node node3 is unreachable; ");
         wait_for_log(node, "info adopted view ");
         wait_for_log(node, "node3 evicted from 1 partition (");
         check(!has_logged(node, "node3 is healthy again"),
