@@ -167,9 +167,9 @@ bench: need-proc need-bench estoraje ## Run the benchmarks (rows="..."; see benc
 TEST_SOURCES = $(wildcard test/*.[ch] test/*/*.[ch] bench/*.[ch])
 
 CHECKS = check-format check-gcc check-clang check-musl-gcc check-tests \
-    check-cppcheck
+    check-cppcheck check-names
 
-check: need-check $(CHECKS) ## Check formatting, compiler warnings and cppcheck
+check: need-check $(CHECKS) ## Check formatting, warnings, cppcheck and names in the documentation
 
 check-format:
 	clang-format --dry-run -Werror *.[ch] $(TEST_SOURCES)
@@ -183,6 +183,9 @@ check-tests:
 	for cc in gcc clang; do for file in $(filter %.c,$(TEST_SOURCES)); do \
 	    $$cc $(ALWAYS) -Werror -O2 -c -o build/check/test.o $$file || exit; \
 	done; done
+
+check-names:
+	test/tools/names.sh
 
 check-cppcheck:
 	if command -v cppcheck >/dev/null; then \
@@ -207,7 +210,7 @@ build/zig/bin/zig:
 	    'or later, or micromamba to fetch it. Install one of them.'; exit 1; }
 	micromamba create -q -y -p "$(CURDIR)/build/zig" -c conda-forge zig
 
-check-size: ## Report the size of each chapter and enforce the limits
+check-size: ## Report the sizes, and enforce the limits and the boundary of Part I
 	@test/tools/size.sh
 
 # ---------------------------------------------------------------------------

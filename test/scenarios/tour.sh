@@ -101,7 +101,7 @@ explain "The write was acknowledged only after all replicas had appended it" \
 for node in 1 2 3; do
     run "$ESTORAJE" -dump "$dir/n$node/$log_name"
 done
-explain "In the source: leader_append(), handle_append()," \
+explain "In the source: leader_append(), follower_on_append()," \
     "leader_advance_commit()"
 
 next_step "5. The leader is killed"
@@ -133,7 +133,7 @@ show_log $follower 'healthy again|adopted view'
 show_log "$leader" 'resync|^ready'
 run curl "$(url $follower)/_nodes/greeting"
 show_nodes $follower
-explain "In the source: follower_send_fetch(), handle_fetch()," \
+explain "In the source: follower_send_fetch(), leader_on_fetch()," \
     "plan_promotions()"
 
 next_step "7. A fourth node joins"
@@ -145,7 +145,7 @@ wait_until_ready 4
 wait_until_rebalanced 4
 show_log 4 'n4 is|^ready'
 show_nodes 4
-explain "In the source: ring_assign(), follower_start_resync()," \
+explain "In the source: ring_assign(), follower_on_resync()," \
     "plan_surplus_removal()"
 
 next_step "8. A lock's holder dies, and a waiter takes over"
@@ -162,7 +162,7 @@ run kill -9 "$(pid_of alice)"
 wait_for_exit alice
 run curl -i -m 35 -H 'If-None-Match: *' "$(url 2)/lock?wait=30"
 run curl -i -d bob -H 'TTL: 5' -H 'If-None-Match: *' "$(url 2)/lock"
-explain "In the source: leader_expire(), client_start_watch(), watches_notify()"
+explain "In the source: expiry_step(), client_start_watch(), watches_notify()"
 
 next_step "9. The nodes shut down"
 explain "On SIGTERM, a node transfers its leadership and finishes its" \
