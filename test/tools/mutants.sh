@@ -60,4 +60,4 @@ printf '%s\n' "$@" | xargs -n 1 -P 2 test/tools/mutants.sh --one |
 
 caught=$(grep -c '^caught ' build/mutants/verdicts)
 echo "$caught of $# mutants were caught"
-[ "$caught" -eq $# ]
+[ "$caught" -gt 0 ] && [ "$caught" -eq $# ]

@@ -5,9 +5,9 @@
 #   make puzzle hint   Name the function; the second time, describe the bug.
 #   make puzzle new    Discard the current puzzle and start another.
 #
-# A puzzle is a random mutant (see test/sim/mutants.list) in a copy of the
-# server. The assertions and the invariant checks are turned off, because they
-# would point straight at the bug.
+# A puzzle is a random mutant (see test/sim/mutants.list) in Part I of a copy of
+# the server. The assertions and the invariant checks are turned off, because
+# they would point straight at the bug.
 set -u
 cd "$(dirname "$0")/../.." || exit 1
 . test/lib/mutate.sh
@@ -57,6 +57,13 @@ changed_functions() {
     done | uniq
 }
 
+# Succeed if the copy differs from the server only in Part I.
+is_bug_in_part_one() {
+    after_part_one='/= Part II:\|^#include <pthread.h>/,$p'
+    [ "$(sed -n "$after_part_one" estoraje.c)" = \
+        "$(sed -n "$after_part_one" $source)" ]
+}
+
 # Try mutants until one of them breaks linearizability.
 start_puzzle() {
     echo "Looking for a bug that clients can observe. This can take a minute."
@@ -64,6 +71,7 @@ start_puzzle() {
     mkdir -p $state
     for name in $(shuffled_mutant_names); do
         mutant_apply "$name" $source || exit 1
+        is_bug_in_part_one || continue
         simulate $SEARCH_RUNS
         [ -n "$(best_seed)" ] || continue
         changed_functions >$state/functions
@@ -87,7 +95,7 @@ show_puzzle() {
     SEED=$seed RUNS=1 $directory/sim >$trace 2>&1
     cat <<END
 
-$source is a copy of the server with one bug in it.
+$source is a copy of the server with one bug in Part I.
 A simulated cluster (nodes h0 to h4) ran that copy. This is what happened to
 one key, and to the partition that holds it. Times are in seconds.
 
@@ -106,7 +114,7 @@ How to read this:
 No correct store could have given all of these responses. The marked one is the
 first that cannot be explained; the wrong one is that one or one near it.
 
-Read the opening comment of the chapter "Replication", fix the bug in
+Compare this with the rules in the chapter "Why it is safe", fix the bug in
 $source, and run \`make puzzle\` again.
 If you are stuck, run \`make puzzle hint\` or read $trace.
 END
