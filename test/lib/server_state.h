@@ -37,6 +37,11 @@
     X(last_message_id) \
     X(last_file_id) \
     X(disk) \
+    X(directory_fd) \
+    X(closing_file_count) \
+    X(is_compaction_failing) \
+    X(promote_after) \
+    X(conns) \
     X(compaction) \
     X(planner) \
     X(proposal) \
