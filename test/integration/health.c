@@ -354,6 +354,17 @@ static void test_requests_to_a_starting_node_wait(void **state) {
         check_response(&deletes[key], 204);
 }
 
+/* The node waits a second for its previous incarnation before it joins. Its peers
+ * do not know it during that time, but it must keep hearing from them. */
+static void test_restarted_node_blames_no_peer(void **state) {
+    (void)state;
+    server_kill(c);
+    server_start(c);
+    server_wait_ready(c);
+    check(!has_logged(c, "node a is unreachable"), "c blamed a");
+    check(!has_logged(c, "node b is unreachable"), "c blamed b");
+}
+
 /* A node that cannot join stops holding its clients, and says why. */
 static void test_node_that_cannot_join_still_responds(void **state) {
     (void)state;
@@ -436,6 +447,7 @@ int main(void) {
         cluster_test(test_gauges_count_what_is_wrong),
         cluster_test(test_isolated_node_is_not_ready),
         cluster_test(test_requests_to_a_starting_node_wait),
+        cluster_test(test_restarted_node_blames_no_peer),
         cluster_test(test_node_that_cannot_join_still_responds),
         cluster_test(test_wrong_secret_is_named),
         cluster_test(test_other_peer_protocol_is_rejected_and_named),
