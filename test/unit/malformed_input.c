@@ -30,7 +30,7 @@ static void test_unknown_member_status_is_rejected(void **state) {
     (void)state;
     assert_non_null(valid);
     assert_int_equal(valid->members[0].status, MEMBER_LEAVING);
-    view_free(valid);
+    free(valid);
     assert_null(parse_view_with_status("Sleeping"));
 }
 
