@@ -129,6 +129,21 @@ static void test_partition_states_are_logged_only_with_debug(void **state) {
     }
 }
 
+/* Nothing is wrong with a node that hands over its partitions. It does not
+ * return, so this test comes last. */
+static void test_decommission_is_not_logged_as_a_problem(void **state) {
+    (void)state;
+    check(request_status(nodes[NODE1]->port, "DELETE",
+                         "/_nodes/delete/node3") == 202,
+          "cannot decommission node3");
+    wait_for_log(NODE1, "node3 has left");
+    check(
+        has_logged(
+            NODE1,
+            "node3 evicted from 1 partition (moved to other nodes as planned)"),
+        "node1 did not log the reason for the eviction");
+}
+
 #define logging_test(function) cmocka_unit_test_setup(function, setup)
 
 int main(void) {
@@ -137,6 +152,7 @@ int main(void) {
 
         logging_test(test_discarded_records_are_logged),
         logging_test(test_partition_states_are_logged_only_with_debug),
+        logging_test(test_decommission_is_not_logged_as_a_problem),
     };
 
     sandbox_prefer_memory(1);
