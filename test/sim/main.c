@@ -261,10 +261,26 @@ static uint64_t getenv_number(const char *name, uint64_t fallback) {
     return text != NULL ? strtoull(text, NULL, 10) : fallback;
 }
 
+static void handle_crash(int signal_number) {
+    (void)signal_number;
+    sim_require(false, "it has crashed; repeat this run with sim-asan");
+}
+
+/* Have a crash name its seed, unless a sanitizer is there to report it. The
+ * parentheses bypass the macro in server.h. */
+static void report_crashes(void) {
+    struct sigaction action;
+
+    (sigaction)(SIGSEGV, NULL, &action);
+    if (action.sa_handler == SIG_DFL)
+        (signal)(SIGSEGV, handle_crash);
+}
+
 int main(void) {
     uint64_t first = getenv_number("SEED", 1);
     uint64_t count = getenv_number("RUNS", 1);
 
+    report_crashes();
     is_tracing = getenv("TRACE") != NULL;
     prints_digests = getenv("DIGEST") != NULL;
     invariants_are_enabled = getenv("NO_INVARIANTS") == NULL;
