@@ -59,7 +59,7 @@ changed_functions() {
 
 # Succeed if the copy differs from the server only in Part I.
 is_bug_in_part_one() {
-    after_part_one='/= Part II:\|^#include <pthread.h>/,$p'
+    after_part_one='/= Part II:/,$p'
     [ "$(sed -n "$after_part_one" estoraje.c)" = \
         "$(sed -n "$after_part_one" $source)" ]
 }

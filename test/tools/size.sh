@@ -35,7 +35,7 @@ count_tokens() {
 # at least five equals signs before the title, and a chapter with five dashes.
 # The file's opening comment counts toward Part I.
 split_into_chapters() {
-    awk -v tmp="$tmp" -v has_parts="$(grep -c '= Part II:' estoraje.c)" '
+    awk -v tmp="$tmp" '
         function heading(    text) {
             text = $0
             sub(/^\/\* [-=]+ */, "", text)
@@ -57,11 +57,6 @@ split_into_chapters() {
             }
             has_seen_part = 1
             print heading() >(tmp "/" part ".part")
-        }
-        !has_parts && /^#include <ctype.h>/ {
-            part++
-            begin_chapter("(Introduction)")
-            print "The rest" >(tmp "/" part ".part")
         }
         /^\/\* -----/ { begin_chapter(heading()) }
         { print >(prefix ".c") }' estoraje.c
@@ -187,7 +182,7 @@ check_functions() {
 
 # The simulation swaps the server's variables when it switches between nodes.
 check_variables() {
-    sed -nE 's/^static [^(=]*[ *]([a-z_]+)(\[.*\])?;.*/\1/p
+    sed -nE 's/^static [^(=;]*[ *]([a-z_]+)(\[.*\])?;.*/\1/p
         s/^\} \*?([a-z_]+)(\[.*\])?;.*/\1/p' estoraje.c >"$tmp/variables"
     while read -r variable; do
         grep -q "const .* $variable;" estoraje.c && continue
