@@ -118,7 +118,7 @@ static void test_stalled_upload_gets_408(void **state) {
         send_text(&uploads[i], requests[i]);
     }
     for (int i = 0; i < COUNT; i++)
-        check_upload_timed_out(&uploads[i], "nothing arrived for 60 seconds");
+        check_upload_timed_out(&uploads[i], "nothing arrived in 60 seconds");
     assert_int_equal(request_status(node->port, "GET", "/key"), 404);
     server_stop(node);
 }
