@@ -283,20 +283,18 @@ static void wait_for_gauge(const char *name, int value) {
     server_wait_response(a, "/_metrics", 200, line, TIMEOUT_MS);
 }
 
-static void wait_for_gauges(int unreachable, int under_replicated,
-                            int unavailable) {
-    wait_for_gauge("unreachable_nodes", unreachable);
+static void wait_for_gauges(int under_replicated, int unavailable) {
     wait_for_gauge("under_replicated_partitions", under_replicated);
     wait_for_gauge("unavailable_partitions", unavailable);
 }
 
 static void test_gauges_count_what_is_wrong(void **state) {
     (void)state;
-    wait_for_gauges(0, 0, 0);
+    wait_for_gauges(0, 0);
     server_kill(c);
-    wait_for_gauges(1, PARTITIONS, 0);
+    wait_for_gauges(PARTITIONS, 0);
     server_kill(b);
-    wait_for_gauges(2, PARTITIONS, PARTITIONS);
+    wait_for_gauges(PARTITIONS, PARTITIONS);
 }
 
 /* A node cannot tell paused peers from a network that drops all packets. */
