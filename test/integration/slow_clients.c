@@ -204,9 +204,14 @@ static int clients_count_connected(void) {
     return count;
 }
 
-static int clients_teardown(void **state) {
+/* A stopping node would wait for their unfinished uploads. */
+static void clients_disconnect(void) {
     while (client_count > 0)
         client_free(&clients[--client_count]);
+}
+
+static int clients_teardown(void **state) {
+    clients_disconnect();
     return servers_teardown(state);
 }
 
@@ -254,6 +259,7 @@ static void test_stalled_uploads_stay_within_the_memory_budget(void **state) {
     /* AddressSanitizer holds on to freed memory. */
     if (!binary_is_sanitized())
         check(peak_mib < BUDGET_MIB + OVERHEAD_MIB, "%ld MiB", peak_mib);
+    clients_disconnect();
     server_stop(node);
 }
 
@@ -283,6 +289,7 @@ static void test_small_stalled_uploads_count_toward_the_budget(void **state) {
     wait_until(clients_count_connected() <= MAX_CONNECTED, TIMEOUT_MS,
                "%d clients are still connected", clients_count_connected());
     check(clients_count_connected() > 0, "every client was disconnected");
+    clients_disconnect();
     server_stop(node);
 }
 
