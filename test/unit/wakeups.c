@@ -14,6 +14,7 @@
 #include <cmocka.h>
 
 static const struct replica_set only_us = {7, 1, {0}};
+static struct view view;
 static struct partition partition;
 static struct log *the_log;
 
@@ -23,6 +24,7 @@ static int set_up_leader(void **state) {
 
     (void)state;
     server_state_reset();
+    current_view = &view;
     loop.step_deadline = UINT64_MAX;
     partition = (struct partition){.replicas = &only_us,
                                    .state = PARTITION_ACTIVE,
@@ -82,12 +84,10 @@ static void test_lagging_follower_gets_a_write_without_a_tick(void **state) {
 /* A heartbeat on the busy data link arrives after a later one on the heartbeat
  * link. The partition must not have to wait for yet another heartbeat. */
 static void test_overtaken_heartbeat_does_not_delay_an_epoch(void **state) {
-    static struct view view;
     const struct replica_set entered = {6, 2, {0, 1}};
     struct message heartbeat = {.type = MESSAGE_HEARTBEAT};
 
     (void)state;
-    current_view = &view;
     leases[1].granted_until = UINT64_MAX;
     view.number = only_us.epoch;
     assert_false(leases_allow_epoch(&entered, only_us.epoch));
