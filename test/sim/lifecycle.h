@@ -2,7 +2,8 @@
  * lifecycle.h - Starting, stepping and restarting the nodes.
  *
  * This file also plays the parts of the service manager, which restarts a
- * process that has died, and of the operator, who repairs a corrupt log.
+ * process that has died, and of the operator, who repairs a corrupt log and
+ * stops a node that has missed its removal.
  */
 
 #define INITIAL_NODE_COUNT 3
@@ -198,6 +199,53 @@ static void host_salvage(struct host *host) {
         host->has_corrupt_log = false;
     } else if (!server_exited_on_write_error(host)) {
         run_fail("-salvage failed on %s: %s", host->name, host->last_log_line);
+    }
+}
+
+/* Return true if the view of one running node includes another. */
+static bool host_knows(const struct host *host, const struct host *other) {
+    const struct view *view = host->process.node->current_view;
+    uint64_t directory_id = other->process.node->self.directory_id;
+
+    for (unsigned slot = 0; view != NULL && slot < NODES_MAX; slot++) {
+        if (view->members[slot].directory_id == directory_id)
+            return true;
+    }
+    return false;
+}
+
+/* Return true if the cluster has removed a node that cannot find that out,
+ * because all the nodes that it knows have left too, along with their etcd. */
+static bool host_is_stranded(const struct host *host) {
+    bool is_removed = false;
+
+    if (!sim.has_sidecars || !host->may_be_removed || !host_is_running(host) ||
+        !host_knows(host, host))
+        return false;
+    for (unsigned i = 0; i < HOST_COUNT; i++) {
+        const struct host *other = &hosts[i];
+
+        if (other == host || (!host_is_running(other) && host_is_unused(other)))
+            continue;
+        if (!host_is_running(other) || host_knows(host, other))
+            return false;
+        if (server_has_latest_view(other) && !host_knows(other, host))
+            is_removed = true;
+    }
+    return is_removed;
+}
+
+/* The operator stops such nodes for good. They hold nothing that is needed. */
+static void operator_stop_stranded_nodes(void) {
+    for (unsigned i = 0; i < HOST_COUNT; i++) {
+        struct host *host = &hosts[i];
+
+        if (!host_is_stranded(host))
+            continue;
+        trace("the operator stops %s, which has missed its removal",
+              host->name);
+        host_end_process(host, STEP_KILLED);
+        host_actor(host)->wake_at = NEVER;
     }
 }
 

@@ -27,6 +27,8 @@ static void run_until_converged(void) {
         if (is_test_due && cluster_has_converged())
             return;
         scheduler_step(next);
+        if (is_test_due)
+            operator_stop_stranded_nodes();
     }
     if (!run_has_failed() && !cluster_has_converged())
         run_fail("the cluster did not converge: %s", cluster_divergence());
