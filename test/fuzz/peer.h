@@ -215,7 +215,7 @@ static void peer_add_seeds(struct slice unused) {
     /* The first version has gone to the write of the node's own client. */
     seed = peer_begin_seed();
     add_sample_records(&seed, FIRST_VERSION + 1, peer_add_write);
-    peer_add(&seed, MESSAGE_REQUEST, LED_BY_NODE, 3, ARGS(REQUEST_QUERY),
+    peer_add(&seed, MESSAGE_REQUEST, LED_BY_NODE, 3, ARGS(REQUEST_LISTING),
              empty_slice);
     add_seed(&seed);
 
