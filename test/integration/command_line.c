@@ -99,10 +99,11 @@ static void check_contains_all(const char *text, const char *const *words,
 
 static void check_help(const char *flag) {
     static const char *const flags[] = {
-        "-name",       "-host",  "-listen",  "-port",           "-peerPort",
-        "-dataPath",   "-etcd",     "-initialCluster", "-replicas",
-        "-partitions", "-zone",  "-sync",    "-maxValue",       "-secretFile",
-        "-dump",       "-debug", "-salvage", "-join",
+        "-name",     "-host",       "-listen", "-port",
+        "-peerPort", "-dataPath",   "-etcd",   "-initialCluster",
+        "-replicas", "-partitions", "-zone",   "-sync",
+        "-maxValue", "-secretFile", "-dump",   "-debug",
+        "-salvage",  "-join",
     };
     static const char *const defaults[] = {"node1", "127.0.0.1", "8000", "9000",
                                            "256",   "second",    "8G"};

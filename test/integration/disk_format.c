@@ -10,7 +10,8 @@ static void identity_set_format(const struct server *node, int format) {
     char script[100];
 
     snprintf(script, sizeof script,
-             "sed -i '1s/^estoraje [0-9]/estoraje %d/' view view.synced", format);
+             "sed -i '1s/^estoraje [0-9]/estoraje %d/' view view.synced",
+             format);
     run_in_data_dir(node, script);
 }
 
