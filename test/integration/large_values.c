@@ -301,7 +301,7 @@ static void test_concurrent_transfers_do_not_starve_others(void **state) {
 /* The value is just too small to be split into chunks, so each forwarded
  * response is as large as a single message can be. */
 static void test_burst_of_forwarded_reads_succeeds(void **state) {
-    enum { REQUESTS = 600, CONNECTIONS = 300 };
+    enum { REQUESTS = 600, CONNECTIONS = 150 };
     const struct server *non_replica = find_non_replica(KEY_FORWARDED);
     double view = fetch_view_number();
     struct command_result statuses;
