@@ -78,6 +78,25 @@ static void test_cluster_waits_for_every_listed_node(void **state) {
     server_wait_response(nodes[2], "/key", 404, "", TIMEOUT_MS);
 }
 
+/* Node b gets into the view through etcd, but can never become a replica. */
+static void test_cluster_waits_until_it_has_its_replicas(void **state) {
+    struct server *nodes[] = {node_new("a"), node_new("b")};
+    int port_a = port_reserve_pair(), port_b = port_reserve_pair();
+
+    (void)state;
+    node_run_script(nodes[0], "echo word >$dir.secret");
+    server_add_args(nodes[0], "-secretFile %s.secret", nodes[0]->dir);
+    for (int i = 0; i < 2; i++) {
+        server_add_args(
+            nodes[i],
+            "-initialCluster a=http://127.0.0.1:%d,b=http://127.0.0.1:%d",
+            port_a, port_b);
+        server_start(nodes[i]);
+    }
+    server_wait_log(nodes[0], "node b is unreachable");
+    assert_int_equal(request_status(nodes[0]->port, "DELETE", "/key"), 503);
+}
+
 /* A port scanner or a health check is not a node. */
 static void test_noise_on_the_peer_port_does_not_stop_founding(void **state) {
     static const char zeros[40];
@@ -246,6 +265,7 @@ static void test_sidecar_rejects_whatever_a_browser_can_send(void **state) {
 int main(void) {
     const struct CMUnitTest tests[] = {
         isolated_test(test_cluster_waits_for_every_listed_node),
+        isolated_test(test_cluster_waits_until_it_has_its_replicas),
         isolated_test(test_noise_on_the_peer_port_does_not_stop_founding),
         isolated_test(test_files_that_are_not_ours_are_left_alone),
         isolated_test(test_founder_does_not_use_a_strangers_etcd),

@@ -357,6 +357,29 @@ static void test_transfers_survive_the_crash_of_each_replica(void **state) {
                    .size = size);
 }
 
+/* The upload stands still while its leader restarts and takes over again, so
+ * the leader knows of the stored chunks only from recovery. */
+static void test_upload_survives_the_restart_of_its_leader(void **state) {
+    const long size = LONG_TRANSFER_BYTES;
+    const struct server *non_replica = find_non_replica(KEY_FAILOVER);
+
+    (void)state;
+    CHECK_UPLOAD(204, .node = nodes[0], .key = KEY_FAILOVER, .size = 1);
+    struct transfer *upload =
+        START_UPLOAD(.node = non_replica, .key = KEY_FAILOVER, .revision = 2,
+                     .size = size, .hold_at = size / 2);
+
+    transfer_advance_to(upload, size / 2);
+    for (int i = 0; i < NODE_COUNT; i++) {
+        if (nodes[i] == non_replica)
+            continue;
+        server_stop(nodes[i]);
+        server_start(nodes[i]);
+        wait_for_stable_cluster();
+    }
+    transfer_finish(upload, 204);
+}
+
 /* ---- Garbage collection */
 
 /* Return the total size of the log files of all nodes. */
@@ -460,6 +483,7 @@ int main(void) {
         transfer_test(test_concurrent_transfers_do_not_starve_others),
         transfer_test(test_burst_of_forwarded_reads_succeeds),
         transfer_test(test_transfers_survive_the_crash_of_each_replica),
+        transfer_test(test_upload_survives_the_restart_of_its_leader),
         transfer_test(test_unused_chunks_are_collected_safely),
     };
 
