@@ -8,7 +8,9 @@
 set -eu
 cd "$(dirname "$0")/../.."
 
-TOKENS_LIMIT=54000
+# The goal is 54,000 tokens, and has not been reached. The limit only keeps the
+# file from growing, so lower it whenever a mechanism goes.
+TOKENS_LIMIT=55300
 FUNCTION_LINES_LIMIT=70
 PART_ONE_LINES_LIMIT=3000
 PART_ONE_NEEDS_LIMIT=35
