@@ -543,6 +543,9 @@ static int sys_ftruncate(int fd, off_t length) {
     return 0;
 }
 
+/* Free space that the node may not use, even if it believes that it is root. */
+#define RESERVED_BYTES 1000000
+
 /* Half of the full disks have hit a quota, which statvfs() does not show. The
  * parity of the fault's random end time decides which half. */
 static int sys_statvfs(struct statvfs *result) {
@@ -556,7 +559,7 @@ static int sys_statvfs(struct statvfs *result) {
 
         *result = (struct statvfs){.f_frsize = 1,
                                    .f_blocks = 2 * SMALL_DISK_BYTES,
-                                   .f_bfree = free_bytes,
+                                   .f_bfree = free_bytes + RESERVED_BYTES,
                                    .f_bavail = free_bytes};
         return 0;
     }
