@@ -217,12 +217,12 @@ static void fault_replace_disk(const struct fault *fault) {
         !etcd_is_redundant(host))
         return;
 
-    /* Killing all nodes is safe only if two complete replicas remain, so no
-     * view that evicts one of them may be on its way. */
-    bool kill_all = server_replica_count(host) > 2 &&
-                    server_has_latest_view(host) && one_in(2);
-    if (any_node_is_proposing_view())
-        kill_all = false;
+    /* A view that is on its way could leave too few other replicas. */
+    if (!server_has_latest_view(host) || any_node_is_proposing_view())
+        return;
+
+    /* Killing all nodes is safe only if two complete replicas remain. */
+    bool kill_all = server_replica_count(host) > 2 && one_in(2);
 
     host_interrupt_soon(host, INTERRUPT_KILL);
     if (!sim_disk_is_empty(&host->backup) && one_in(2)) {
