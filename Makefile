@@ -20,6 +20,18 @@ install: estoraje ## Install it in /usr/local/bin (PREFIX=..., DESTDIR=...)
 
 # ---- A local cluster, which keeps its data and logs in data/.
 
+start: ## Start one etcd and three nodes on ports 8000, 8001 and 8002
+	@test/need.sh $(firstword $(CC)):gcc stdio.h:libc6-dev etcd:etcd-server curl:curl
+	@$(MAKE) -s estoraje
+	@test/cluster.sh start
+
+status: ## Print the state of the nodes
+stop: ## Stop the nodes and etcd
+status stop:
+	@test/cluster.sh $@
+
+.PHONY: start status stop
+
 # ---- Tests. test/README.md describes them.
 
 # ---- The simulation.
