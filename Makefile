@@ -34,9 +34,40 @@ status stop:
 
 # ---- Tests. test/README.md describes them.
 
+# Each value of SANITIZE, such as -fsanitize=thread, gets a server of its own.
+ESTORAJE ?= build/estoraje-$(firstword $(shell echo '$(CC) $(SANITIZE)' | cksum))
+TESTS := $(patsubst %.c,build/%,$(shell grep -l 'return tests_run' test/*.c))
+
+test: ## Run all tests (or one program: make test-http ONLY='*chunk*')
+	@$(MAKE) -s -j2 $(ESTORAJE) $(TESTS)
+	@ESTORAJE=$(ESTORAJE) test/run.sh $(TESTS) sim
+test-%: $(ESTORAJE) build/test/%
+	@ESTORAJE=$(ESTORAJE) test/run.sh build/test/$*
+$(TESTS): build/%: %.c test/harness.c $(wildcard test/*.h) ring.c ring.h build/faults.so
+	$(COMPILE) -O0 -o $@ $(filter %.c,$^) -lcmocka
+$(filter build/test/cluster_%,$(TESTS)): test/cluster.c
+build/estoraje-%: $(PROGRAM) | build/faults.so
+	$(COMPILE) $(SANITIZE) -o $@ estoraje.c ring.c
+build/faults.so: test/faults.c
+	@test/need.sh cmocka.h:libcmocka-dev curl:curl etcd:etcd-server etcdctl:etcd-client
+	@mkdir -p build/test
+	$(COMPILE) -shared -fPIC -o $@ $< -ldl
+.PRECIOUS: build/estoraje-%
+.PHONY: test
+
 # ---- The simulation.
 
-# ---- The benchmark.
+# ---- The benchmark. bench/bench.sh describes its settings.
+
+bench: estoraje build/baseline ## Measure with wrk (CASES=..., URL=...)
+	@test/need.sh wrk:wrk curl:curl $(if $(URL),,etcd:etcd-server)
+	@bench/bench.sh
+
+build/baseline: bench/baseline.c
+	@mkdir -p build
+	$(COMPILE) -o $@ $<
+
+.PHONY: bench
 
 # ---- Static checks.
 

@@ -1,0 +1,567 @@
+/*
+ * harness.c - Sandboxes, processes, nodes and an HTTP client. See harness.h.
+ *
+ * A test program may crash or be killed, so it cannot be trusted to clean up.
+ * Each test therefore has a cleaner process, which learns through a pipe which
+ * processes the test starts. The pipe closes when the test or its program ends.
+ * The cleaner then kills those processes and removes the sandbox.
+ */
+#include "harness.h"
+
+#include <arpa/inet.h>
+#include <fcntl.h>
+#include <netinet/tcp.h>
+#include <strings.h>
+#include <sys/socket.h>
+#include <sys/time.h>
+#include <sys/wait.h>
+#include <time.h>
+
+#define PROCESSES_MAX 1024
+#define PORTS_MAX     256
+#define NODE_LIMIT    64
+#define FDS_MAX       1024
+
+/* These ports are below the ones that kernels give to outgoing connections. */
+#define PORT_FIRST 12000
+#define PORT_COUNT 20000
+
+static struct sandbox {
+    char *path;
+    bool has_failed;
+    pid_t cleaner;
+    int cleaner_pipe;
+    pid_t processes[PROCESSES_MAX];
+    int process_count;
+    int port_locks[PORTS_MAX];
+    int port_count;
+    struct node nodes[NODE_LIMIT];
+    int node_count;
+} sandbox;
+
+static char *faults_library;
+
+/* ---- Helpers */
+
+int64_t now_ms(void) {
+    struct timespec now;
+
+    clock_gettime(CLOCK_MONOTONIC, &now);
+    return (int64_t)now.tv_sec * 1000 + now.tv_nsec / 1000000;
+}
+
+void sleep_ms(int64_t ms) {
+    struct timespec duration = {ms / 1000, ms % 1000 * 1000000};
+
+    nanosleep(&duration, NULL);
+}
+
+__attribute__((format(printf, 1, 0))) static char *
+text_from_list(const char *format, va_list arguments) {
+    char *result;
+    size_t len;
+    FILE *stream = open_memstream(&result, &len);
+
+    vfprintf(stream, format, arguments);
+    fclose(stream);
+    return result;
+}
+
+char *text(const char *format, ...) {
+    va_list arguments;
+
+    va_start(arguments, format);
+    char *result = text_from_list(format, arguments);
+    va_end(arguments);
+    return result;
+}
+
+int occurrences(const char *whole, const char *part) {
+    int count = 0;
+
+    for (char *at = strstr(whole, part); at != NULL; at = strstr(at + 1, part))
+        count++;
+    return count;
+}
+
+/* Copy until `limit` bytes or the end of `from`, and return how many it was. */
+static size_t stream_copy(FILE *from, FILE *to, size_t limit) {
+    char block[16384];
+    size_t done = 0;
+
+    while (done < limit) {
+        size_t wanted = limit - done;
+        if (wanted > sizeof block)
+            wanted = sizeof block;
+        size_t count = fread(block, 1, wanted, from);
+        done += fwrite(block, 1, count, to);
+        if (count < wanted)
+            break;
+    }
+    return done;
+}
+
+char *file_read(const char *path, size_t *len) {
+    char *data;
+    size_t unused;
+    FILE *memory = open_memstream(&data, len != NULL ? len : &unused);
+    FILE *file = fopen(path, "r");
+
+    if (file != NULL) {
+        stream_copy(file, memory, SIZE_MAX);
+        fclose(file);
+    }
+    fclose(memory);
+    return data;
+}
+
+void file_write(const char *path, const void *data, size_t len) {
+    FILE *file = fopen(path, "w");
+
+    EXPECT(file != NULL, "cannot write %s: %s", path, strerror(errno));
+    assert_int_equal(fwrite(data, 1, len, file), len);
+    assert_int_equal(fclose(file), 0);
+}
+
+static struct sockaddr_in loopback(int port) {
+    return (struct sockaddr_in){.sin_family = AF_INET,
+                                .sin_port = htons((uint16_t)port),
+                                .sin_addr.s_addr = htonl(INADDR_LOOPBACK)};
+}
+
+/* Return a socket that is bound to the port, or -1 if the port is in use. */
+static int port_bind(int port, int type) {
+    struct sockaddr_in address = loopback(port);
+    int fd = socket(AF_INET, type, 0);
+
+    if (bind(fd, (struct sockaddr *)&address, sizeof address) == 0)
+        return fd;
+    close(fd);
+    return -1;
+}
+
+/* The UDP port with the same number serves as a lock among test programs. */
+int port_reserve(void) {
+    assert_true(sandbox.port_count < PORTS_MAX);
+    for (int attempt = 0; attempt < PORT_COUNT; attempt++) {
+        int port = PORT_FIRST + (int)(random() % PORT_COUNT);
+        int lock = port_bind(port, SOCK_DGRAM);
+        if (lock < 0)
+            continue;
+        int probe = port_bind(port, SOCK_STREAM);
+        if (probe >= 0) {
+            close(probe);
+            sandbox.port_locks[sandbox.port_count++] = lock;
+            return port;
+        }
+        close(lock);
+    }
+    fail_msg("%s", "there is no free port");
+    return -1;
+}
+
+/* ---- Processes */
+
+pid_t process_start(const char *format, ...) {
+    va_list arguments;
+
+    va_start(arguments, format);
+    char *command = text_from_list(format, arguments);
+    va_end(arguments);
+
+    assert_true(sandbox.process_count < PROCESSES_MAX);
+    pid_t pid = fork();
+    assert_true(pid >= 0);
+    if (pid == 0) {
+        /* The cleaner kills the group, and so whatever the command starts. */
+        setsid();
+        pid = getpid();
+        if (write(sandbox.cleaner_pipe, &pid, sizeof pid) < 0)
+            _exit(127);
+        dup2(open("/dev/null", O_RDONLY), STDIN_FILENO);
+        for (int fd = STDERR_FILENO + 1; fd < FDS_MAX; fd++)
+            close(fd);
+        signal(SIGPIPE, SIG_DFL);
+        signal(SIGINT, SIG_DFL);
+        execl("/bin/sh", "sh", "-c", command, (char *)NULL);
+        _exit(127);
+    }
+    sandbox.processes[sandbox.process_count++] = pid;
+    free(command);
+    return pid;
+}
+
+/* Return the exit code, or -1 if the process is running. It remains a zombie
+ * until the test ends, so that its pid is not reused before the cleaner acts. */
+static int process_exit_code(pid_t pid) {
+    siginfo_t info = {0};
+
+    waitid(P_PID, (id_t)pid, &info, WEXITED | WNOHANG | WNOWAIT);
+    if (info.si_pid == 0)
+        return -1;
+    return info.si_code == CLD_EXITED ? info.si_status : 128 + info.si_status;
+}
+
+bool process_is_running(pid_t pid) {
+    return process_exit_code(pid) < 0;
+}
+
+int process_wait(pid_t pid) {
+    WAIT_UNTIL(!process_is_running(pid));
+    return process_exit_code(pid);
+}
+
+/* ---- Nodes */
+
+struct node *node_new(const char *name) {
+    assert_true(sandbox.node_count < NODE_LIMIT);
+    struct node *node = &sandbox.nodes[sandbox.node_count++];
+
+    *node = (struct node){.name = strdup(name), .prefix = "", .flags = ""};
+    node->port = port_reserve();
+    node->peer_port = port_reserve();
+    return node;
+}
+
+void node_spawn(struct node *node) {
+    const char *name = node->name;
+    const char *preload = "";
+    char *log = text("%s.log", name);
+
+    EXPECT(node->pid == 0, "node %s has been started already", name);
+    if (access(log, F_OK) == 0)
+        shell("cat %s >>%s.earlier.log && rm %s", log, name, log);
+    if (node->can_have_faults) {
+        EXPECT(faults_library != NULL, "build/faults.so is missing");
+        preload = text("env LD_PRELOAD='%s' FAULTS='%s/%s'", faults_library,
+                       sandbox.path, name);
+    }
+    node->pid = process_start("exec >%s 2>&1; exec %s %s \"$ESTORAJE\" -name %s"
+                              " -port %d -peerPort %d -dataPath %s %s",
+                              log, node->prefix, preload, name, node->port,
+                              node->peer_port, name, node->flags);
+}
+
+static bool node_is_ready(const struct node *node) {
+    EXPECT(process_is_running(node->pid), "node %s has exited", node->name);
+    return http_status(node->port, "GET /_ready", NULL) == 200;
+}
+
+void node_start(struct node *node) {
+    node_spawn(node);
+    WAIT_UNTIL(node_is_ready(node));
+}
+
+/* Wait for the node's end. The only signal that may cause it is `sent`. */
+static int node_wait_for(struct node *node, int sent) {
+    EXPECT(node->pid != 0, "node %s is not running", node->name);
+    int code = process_wait(node->pid);
+
+    node->pid = 0;
+    bool is_orderly = code <= 2 || code == 128 + sent;
+    EXPECT(is_orderly, "node %s crashed with exit code %d", node->name, code);
+    EXPECT(node_logged(node, "Sanitizer") == 0,
+           "a sanitizer has reported an error in node %s", node->name);
+    return code;
+}
+
+int node_wait(struct node *node) {
+    return node_wait_for(node, 0);
+}
+
+static int node_end(struct node *node, int signal_number) {
+    EXPECT(node->pid != 0, "node %s is not running", node->name);
+    kill(node->pid, signal_number);
+    return node_wait_for(node, signal_number);
+}
+
+void node_stop(struct node *node) {
+    int code = node_end(node, SIGTERM);
+
+    EXPECT(code == 0, "node %s stopped with exit code %d", node->name, code);
+}
+
+void node_kill(struct node *node) {
+    int code = node_end(node, SIGKILL);
+
+    EXPECT(code == 128 + SIGKILL, "node %s had exited by itself with code %d",
+           node->name, code);
+}
+
+int node_logged(const struct node *node, const char *part) {
+    char *log = file_read(text("%s.log", node->name), NULL);
+    int count = occurrences(log, part);
+
+    free(log);
+    return count;
+}
+
+void node_fault(const struct node *node, const char *fault, bool is_on) {
+    char *marker = text("%s.%s", node->name, fault);
+
+    assert_true(node->can_have_faults);
+    if (is_on)
+        file_write(marker, "", 0);
+    else
+        unlink(marker);
+}
+
+/* ---- The HTTP client */
+
+FILE *http_connect(int port) {
+    struct sockaddr_in address = loopback(port);
+    struct timeval patience = {.tv_sec = PATIENCE_MS / 1000};
+    int on = 1;
+    int fd = socket(AF_INET, SOCK_STREAM, 0);
+
+    setsockopt(fd, SOL_SOCKET, SO_RCVTIMEO, &patience, sizeof patience);
+    setsockopt(fd, SOL_SOCKET, SO_SNDTIMEO, &patience, sizeof patience);
+    setsockopt(fd, IPPROTO_TCP, TCP_NODELAY, &on, sizeof on);
+    if (connect(fd, (struct sockaddr *)&address, sizeof address) == 0)
+        return fdopen(fd, "r");
+    close(fd);
+    return NULL;
+}
+
+bool http_write(FILE *connection, const void *data, size_t len) {
+    size_t done = 0;
+
+    while (connection != NULL && done < len) {
+        const char *rest = (const char *)data + done;
+        ssize_t count = write(fileno(connection), rest, len - done);
+        if (count < 0)
+            break;
+        done += (size_t)count;
+    }
+    return done == len;
+}
+
+bool http_send(FILE *connection, const char *line, const char *headers,
+               const void *body, size_t len) {
+    char length[64] = "";
+
+    if (body != NULL)
+        snprintf(length, sizeof length, "Content-Length: %zu\r\n", len);
+    char *head =
+        text("%s HTTP/1.1\r\nHost: test\r\n%s%s\r\n", line, length, headers);
+    bool is_sent = http_write(connection, head, strlen(head));
+    free(head);
+    return is_sent && http_write(connection, body, len);
+}
+
+char *response_header(struct response response, const char *name) {
+    size_t len = strlen(name);
+
+    for (char *end = strchr(response.head, '\n'); end != NULL;
+         end = strchr(end + 1, '\n')) {
+        const char *line = end + 1;
+        if (strncasecmp(line, name, len) == 0 && line[len] == ':') {
+            const char *value = line + len + 1;
+            value += strspn(value, " ");
+            return strndup(value, strcspn(value, "\r"));
+        }
+    }
+    return strdup("");
+}
+
+/* Copy lines up to an empty one, and return whether that one arrived. */
+static bool head_receive(FILE *connection, FILE *head) {
+    char line[4096];
+
+    while (fgets(line, sizeof line, connection) != NULL) {
+        fputs(line, head);
+        if (strcmp(line, "\r\n") == 0)
+            return true;
+    }
+    return false;
+}
+
+/* Copy a chunked body, and return whether it was complete. */
+static bool chunks_receive(FILE *connection, FILE *body) {
+    char line[64];
+
+    while (fgets(line, sizeof line, connection) != NULL) {
+        size_t len = strtoul(line, NULL, 16);
+        if (stream_copy(connection, body, len) < len)
+            return false;
+        if (fgetc(connection) != '\r' || fgetc(connection) != '\n')
+            return false;
+        if (len == 0)
+            return true;
+    }
+    return false;
+}
+
+/* Copy the body that the headers announce. Return whether it was complete. */
+static bool body_receive(FILE *connection, struct response response,
+                         FILE *body) {
+    char *encoding = response_header(response, "Transfer-Encoding");
+    char *length = response_header(response, "Content-Length");
+    bool is_chunked = strcmp(encoding, "chunked") == 0;
+    bool has_length = length[0] != '\0';
+    size_t len = strtoul(length, NULL, 10);
+
+    free(encoding);
+    free(length);
+    if (is_chunked)
+        return chunks_receive(connection, body);
+    if (has_length)
+        return stream_copy(connection, body, len) == len;
+    stream_copy(connection, body, SIZE_MAX);
+    return !ferror(connection);
+}
+
+struct response http_receive(FILE *connection, bool is_head) {
+    struct response response = {0};
+    size_t head_len;
+    FILE *head = open_memstream(&response.head, &head_len);
+    FILE *body = open_memstream(&response.body, &response.len);
+    bool has_head = connection != NULL && head_receive(connection, head);
+    int status = 0;
+
+    fclose(head);
+    if (has_head && strncmp(response.head, "HTTP/1.", 7) == 0)
+        status = atoi(response.head + strlen("HTTP/1.1"));
+    bool has_body = !is_head && status >= 200 && status != 204 && status != 304;
+    if (has_body && !body_receive(connection, response, body))
+        status = 0;
+    fclose(body);
+    response.status = status;
+    return response;
+}
+
+struct response http(int port, const char *line, const char *headers,
+                     const char *body) {
+    FILE *connection = http_connect(port);
+    bool is_head = strncmp(line, "HEAD ", 5) == 0;
+
+    http_send(connection, line, headers, body, body != NULL ? strlen(body) : 0);
+    struct response response = http_receive(connection, is_head);
+    if (connection != NULL)
+        fclose(connection);
+    return response;
+}
+
+int http_status(int port, const char *line, const char *body) {
+    struct response response = http(port, line, "", body);
+
+    response_free(response);
+    return response.status;
+}
+
+void response_free(struct response response) {
+    free(response.head);
+    free(response.body);
+}
+
+/* ---- Running the tests */
+
+static const char *setting(const char *name, const char *fallback) {
+    const char *value = getenv(name);
+
+    return value != NULL && value[0] != '\0' ? value : fallback;
+}
+
+static void cleaner_main(int from_test) {
+    int count = 0;
+    pid_t pid;
+
+    /* Leave the terminal's process group, so that Ctrl-C does not reach us. */
+    setsid();
+    while (read(from_test, &pid, sizeof pid) == sizeof pid)
+        sandbox.processes[count++] = pid;
+    for (int i = 0; i < count; i++)
+        kill(-sandbox.processes[i], SIGKILL);
+    if (setting("KEEP", NULL) != NULL) {
+        fprintf(stderr, "The sandbox is kept in %s\n", sandbox.path);
+        _exit(0);
+    }
+
+    /* A process that is dying may create a file during the first attempt. */
+    execl("/bin/sh", "sh", "-c",
+          "rm -rf \"$0\" 2>/dev/null || { sleep 1; rm -rf \"$0\"; }",
+          sandbox.path, (char *)NULL);
+    _exit(127);
+}
+
+static int sandbox_create(void **state) {
+    int ends[2];
+
+    (void)state;
+    sandbox = (struct sandbox){0};
+    sandbox.path = text("%s/estoraje-test-XXXXXX", setting("TMPDIR", "/tmp"));
+    assert_non_null(mkdtemp(sandbox.path));
+    assert_int_equal(chdir(sandbox.path), 0);
+    assert_int_equal(pipe(ends), 0);
+    sandbox.cleaner = fork();
+    assert_true(sandbox.cleaner >= 0);
+    if (sandbox.cleaner == 0) {
+        close(ends[1]);
+        cleaner_main(ends[0]);
+    }
+    close(ends[0]);
+    sandbox.cleaner_pipe = ends[1];
+    return 0;
+}
+
+static int sandbox_destroy(void **state) {
+    (void)state;
+    if (sandbox.has_failed)
+        shell("for log in *.log; do [ -f \"$log\" ] || continue;"
+              " echo \"--- $log\"; tail -n 60 \"$log\"; done >&2");
+    close(sandbox.cleaner_pipe);
+    waitpid(sandbox.cleaner, NULL, 0);
+    for (int i = 0; i < sandbox.process_count; i++)
+        waitpid(sandbox.processes[i], NULL, 0);
+    for (int i = 0; i < sandbox.port_count; i++)
+        close(sandbox.port_locks[i]);
+    return 0;
+}
+
+/* A failed assertion jumps out of this function, and leaves has_failed set. */
+static void test_run(void **state) {
+    const struct test *test = *state;
+
+    sandbox.has_failed = true;
+    test->function();
+    for (int i = 0; i < sandbox.node_count; i++) {
+        if (sandbox.nodes[i].pid != 0)
+            node_kill(&sandbox.nodes[i]);
+    }
+    sandbox.has_failed = false;
+}
+
+void test_skip(const char *reason) {
+    sandbox.has_failed = false;
+    print_message("Skipped because %s.\n", reason);
+    skip();
+}
+
+int tests_run(const struct test *tests, size_t count) {
+    const char *server = setting("ESTORAJE", "./estoraje");
+    char *absolute = realpath(server, NULL);
+
+    if (absolute == NULL) {
+        perror(server);
+        return 1;
+    }
+    setenv("ESTORAJE", absolute, true);
+    faults_library = realpath("build/faults.so", NULL);
+
+    /* A sanitizer must not exit with a code that the server uses. */
+    setenv("ASAN_OPTIONS", "exitcode=99:verify_asan_link_order=0", false);
+    setenv("UBSAN_OPTIONS", "exitcode=99:print_stacktrace=1", false);
+    setenv("TSAN_OPTIONS", "exitcode=99:halt_on_error=1", false);
+    signal(SIGPIPE, SIG_IGN);
+    srandom((unsigned)getpid());
+    setvbuf(stdout, NULL, _IOLBF, 0);
+
+    struct CMUnitTest *list = calloc(count, sizeof *list);
+    for (size_t i = 0; i < count; i++)
+        list[i] = (struct CMUnitTest){tests[i].name, test_run, sandbox_create,
+                                      sandbox_destroy, (void *)&tests[i]};
+    cmocka_set_test_filter(setting("ONLY", "*"));
+    int failures = _cmocka_run_group_tests("tests", list, count, NULL, NULL);
+    free(list);
+    return failures == 0 ? 0 : 1;
+}

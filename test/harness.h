@@ -1,0 +1,178 @@
+/*
+ * harness.h - What all test programs share.
+ *
+ * A test starts real nodes and talks to them through real sockets. It runs in
+ * a sandbox, a new temporary directory that is its working directory. When the
+ * test ends, in whatever way, its processes are killed and the sandbox is
+ * removed. A test that fails prints the end of each log.
+ *
+ * These environment variables are optional:
+ *
+ *     ESTORAJE   the server to test; the default is ./estoraje
+ *     ONLY       a pattern with * and ? that selects tests by name
+ *     KEEP       if it is not empty, the sandboxes are kept
+ *
+ * Test programs are short-lived, so they free memory only where a loop would
+ * otherwise use a lot of it. cmocka's assertions work only in the main thread.
+ * Other threads may use the helpers and the HTTP client, which never assert.
+ */
+#ifndef HARNESS_H
+#define HARNESS_H
+
+#define _DEFAULT_SOURCE /* Include this header before any other. */
+
+#include <errno.h>
+#include <setjmp.h>
+#include <signal.h>
+#include <stdarg.h>
+#include <stdbool.h>
+#include <stdint.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <unistd.h>
+
+#include <cmocka.h>
+
+#define COUNT(array) (sizeof(array) / sizeof((array)[0]))
+#define MIB          ((size_t)1 << 20)
+#define PRINTF(n)    __attribute__((__format__(__printf__, n, n + 1)))
+
+/* How long anything may take. It is generous, because machines are busy. */
+#define PATIENCE_MS 30000
+
+/* ---- Tests. main() passes an array of TEST(function) to tests_run(). */
+
+struct test {
+    const char *name;
+    void (*function)(void);
+};
+
+/* clang-format off */
+#define TEST(function) {#function, function}
+/* clang-format on */
+
+/* Run the tests, and return the program's exit code. */
+int tests_run(const struct test *tests, size_t count);
+
+/* End the current test as skipped, and say why. */
+void test_skip(const char *reason);
+
+/* Fail the test with a message in the style of printf(), unless it holds. */
+#define EXPECT(condition, ...)                 \
+    do {                                       \
+        if (!(condition))                      \
+            fail_msg("%s", text(__VA_ARGS__)); \
+    } while (0)
+
+/* Evaluate the condition until it holds, and fail the test if it never does. */
+#define WAIT_UNTIL(condition)                                       \
+    for (int64_t give_up_at = now_ms() + PATIENCE_MS; !(condition); \
+         sleep_ms(5))                                               \
+    EXPECT(now_ms() < give_up_at, "timed out waiting until %s", #condition)
+
+/* ---- Helpers */
+
+int64_t now_ms(void);
+void sleep_ms(int64_t ms);
+
+/* Return a new string that is formatted as by printf(). */
+PRINTF(1) char *text(const char *format, ...);
+
+/* Return how often `part` occurs in `whole`. */
+int occurrences(const char *whole, const char *part);
+
+/* Return the contents of a file followed by a NUL, or "" if it is missing. The
+ * result can be freed. `len` receives the length, unless it is NULL. */
+char *file_read(const char *path, size_t *len);
+void file_write(const char *path, const void *data, size_t len);
+
+/* Return a TCP port that is unused, and that no other test program will choose
+ * before this test ends. */
+int port_reserve(void);
+
+/* ---- Processes. An exit code is 128 + N if signal N ended the process. */
+
+/* Start a shell command. Begin it with "exec" if the pid must be that of the
+ * program. The command's output should go to a file named *.log. */
+PRINTF(1) pid_t process_start(const char *format, ...);
+bool process_is_running(pid_t pid);
+
+/* Wait until the process has ended, and return its exit code. */
+int process_wait(pid_t pid);
+
+/* Run a shell command, and return its exit code. */
+#define shell(...) process_wait(process_start(__VA_ARGS__))
+
+/* ---- Nodes */
+
+struct node {
+    const char *name; /* The data directory is NAME, and the log NAME.log. */
+    int port;
+    int peer_port;
+    pid_t pid; /* It is 0 once the test has seen the process end. */
+
+    /* These are shell text, which a test may set before it starts the node. */
+    const char *prefix;   /* Before the program: "env A=b", "unshare -r". */
+    const char *flags;    /* After -name, -port, -peerPort and -dataPath. */
+    bool can_have_faults; /* Preload faults.c, so that node_fault() works. */
+};
+
+/* Return a node that is not running yet. It lives until the test ends. The
+ * test fails if the node ends without node_wait() or node_stop() seeing it. */
+struct node *node_new(const char *name);
+
+/* Start the process. node_start() also waits until /_ready answers 200. */
+void node_spawn(struct node *node);
+void node_start(struct node *node);
+
+/* Wait until the node has ended, and return its exit code. A crash or a report
+ * from a sanitizer fails the test. */
+int node_wait(struct node *node);
+
+/* Send SIGTERM and expect exit code 0; send SIGKILL and wait for the end. */
+void node_stop(struct node *node);
+void node_kill(struct node *node);
+
+/* Return how often `part` occurs in the log of the node's latest process. The
+ * logs of its earlier processes are in NAME.earlier.log. */
+int node_logged(const struct node *node, const char *part);
+
+/* Switch one of the faults that faults.c lists on or off, at any time. */
+void node_fault(const struct node *node, const char *fault, bool is_on);
+
+/* ---- An HTTP client. A connection is a stream: close it with fclose(). */
+
+struct response {
+    int status; /* It is 0 if no complete response arrived. */
+    char *head; /* The status line and the headers. Never NULL. */
+    char *body; /* Without chunk framing, and followed by a NUL. Never NULL. */
+    size_t len;
+};
+
+/* Connect to a port of 127.0.0.1. Return NULL if that fails. */
+FILE *http_connect(int port);
+
+/* Send bytes as they are, and return whether all of them were sent. */
+bool http_write(FILE *connection, const void *data, size_t len);
+
+/* Send a request. `line` is a method and a target, such as "GET /key". Each of
+ * the `headers` ends with "\r\n". `body` is NULL if there is none. */
+bool http_send(FILE *connection, const char *line, const char *headers,
+               const void *body, size_t len);
+
+/* Receive one response. `is_head` says that the request's method was HEAD. */
+struct response http_receive(FILE *connection, bool is_head);
+
+/* Make one request on a new connection. `body` is a string or NULL. */
+struct response http(int port, const char *line, const char *headers,
+                     const char *body);
+
+/* The same without headers, and return only the status. */
+int http_status(int port, const char *line, const char *body);
+
+/* Return a copy of the value of a header, or "" if the response has none. */
+char *response_header(struct response response, const char *name);
+void response_free(struct response response);
+
+#endif

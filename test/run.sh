@@ -1,0 +1,81 @@
+#!/bin/sh
+# Run test programs side by side, and sum up their results.
+#
+# Usage: run.sh PROGRAM...
+#
+# A PROGRAM is a cmocka program, or "sim" for `make sim`, which counts as one
+# test. The script prints a line for each program, and the output of each test
+# that failed or was skipped. The full output is kept in build/results/.
+set -u
+results=build/results
+
+# Old sanitizers crash at random under the address space randomization of
+# recent kernels, so turn it off where that is allowed.
+without_aslr() {
+    if setarch "$(uname -m)" -R true 2>/dev/null; then
+        setarch "$(uname -m)" -R "$@"
+    else
+        "$@"
+    fi
+}
+
+# The simulation has a low priority, because the other tests run in real time.
+simulate() {
+    echo "[ RUN      ] simulation"
+    nice -n 19 make -s sim && echo "[       OK ] simulation"
+}
+
+# summarize NAME EXIT_CODE SECONDS
+# Read cmocka's output. A program that dies counts as one more failed test.
+summarize() {
+    awk -v name="$1" -v code="$2" -v seconds="$3" '
+        /^\[==========\] .* run/ { exit }
+        /^\[ RUN      \]/ { output = "" }
+        { output = output $0 "\n" }
+        /^\[       OK \]/ { passed++; output = "" }
+        /^\[  SKIPPED \]/ { skipped++; printf "%s", output; output = "" }
+        /^\[  FAILED  \]/ { failed++; printf "%s", output; output = "" }
+        END {
+            if (output != "" || (code != 0 && failed == 0)) {
+                failed++
+                printf "%s%s ended with exit code %d\n", output, name, code
+            }
+            printf "%-20s %3d passed, %d failed, %d skipped in %d s\n",
+                name, passed, failed, skipped, seconds
+        }'
+}
+
+# run PROGRAM
+run() {
+    result=$results/${1##*/}
+    started=$(date +%s)
+    if [ "$1" = sim ]; then
+        simulate >"$result.log" 2>&1
+    else
+        without_aslr "$1" >"$result.log" 2>&1
+    fi
+    code=$?
+    seconds=$(($(date +%s) - started))
+    summarize "${1##*/}" "$code" "$seconds" <"$result.log" >"$result.summary"
+    cat "$result.summary"
+}
+
+# Background jobs ignore Ctrl-C, so xargs starts this script for each program.
+if [ "$1" = --one ]; then
+    run "$2"
+    exit
+fi
+
+mkdir -p "$results"
+for program in "$@"; do
+    echo "$program 0 passed, 1 failed" >"$results/${program##*/}.summary"
+done
+printf '%s\n' "$@" | xargs -n 1 -P "${JOBS:-4}" "$0" --one
+for program in "$@"; do
+    tail -n 1 "$results/${program##*/}.summary"
+done | awk '
+    { passed += $2; failed += $4; skipped += $6 }
+    END {
+        printf "%d passed, %d failed, %d skipped\n", passed, failed, skipped
+        exit failed > 0 || passed + skipped == 0
+    }'
