@@ -1,0 +1,158 @@
+-- The script that tells wrk which requests to send, and judges the responses.
+--
+-- Usage: wrk OPTIONS -s bench/load.lua URL -- MODE KEYS VALUE_BYTES URL...
+--
+-- The threads take the URLs in turn. Looking at every response would make wrk
+-- slower than the server, so the modes that are measured check only statuses
+-- and the total size. The mode "check" compares every byte.
+--
+-- The script exits with 1 after any error. Otherwise its last line of output is
+-- REQUESTS REQUESTS_PER_SECOND P50 P99 MAX, with the latencies in milliseconds.
+
+local key_count, padding
+
+local function fail(message)
+    io.stderr:write(message, "\n")
+    os.exit(1)
+end
+
+local function format(method, path, body, header)
+    local length = body and "Content-Length: " .. #body .. "\r\n" or ""
+    return method .. " " .. path .. " HTTP/1.1\r\nHost: bench\r\n" .. length
+        .. (header or "") .. "\r\n" .. (body or "")
+end
+
+-- Keys are numbered from 1. Each value begins with the path of its key.
+local function path_of(key) return string.format("/bench-%08d", key) end
+local function value_of(key) return path_of(key) .. padding end
+local function get(key) return format("GET", path_of(key)) end
+local function put(key) return format("PUT", path_of(key), value_of(key)) end
+local function wait(key) return format("GET", "/none" .. key .. "?wait=60") end
+
+local function put_expiring(key)
+    local ttl = math.max(os.getenv("EXPIRES_AT") - os.time(), 1)
+    local header = "TTL: " .. ttl .. "\r\n"
+    return format("PUT", "/expiring-" .. key, value_of(key), header)
+end
+
+-- etcd wants base64, in which any four letters or digits stand for three bytes.
+local function etcd_get(key)
+    return format("POST", "/v3/kv/range", ('{"key":"%020d"}'):format(key))
+end
+
+local etcd_value = string.rep("dnZ2", 341) .. "dg==" -- This is 1 KiB.
+local function etcd_put(key)
+    local body = string.format('{"key":"%020d","value":"%s"}', key, etcd_value)
+    return format("POST", "/v3/kv/put", body)
+end
+
+-- Send requests for random keys.
+local function at_random(make_request)
+    function request() return make_request(math.random(key_count)) end
+end
+
+-- Send one request for each key, in pipelined batches, and then exit.
+local function once_each(make_request)
+    local BATCH = 16
+    local sent, answered = -BATCH, 0 -- wrk only parses the first batch.
+
+    function request()
+        local batch = {}
+        while #batch < BATCH and sent < key_count do
+            sent = sent + 1
+            table.insert(batch, make_request(sent))
+        end
+        return table.concat(batch)
+    end
+    function response(status, _, body)
+        if status >= 300 then fail("a write got " .. status .. " " .. body) end
+        answered = answered + 1
+        if answered == key_count then os.exit(0) end
+    end
+end
+
+-- Read a key that was filled, write a new value to another key, read that value
+-- back, and repeat. Each thread must have exactly one connection.
+local function check()
+    local steps, round = {}, 0
+
+    function request()
+        if #steps == 0 then
+            round = round + 1
+            local key = math.random(key_count)
+            local path = "/bench-check-" .. thread_index .. "-" .. round % 100
+            local value = round .. padding
+            steps = {
+                { request = get(key), body = value_of(key) },
+                { request = format("PUT", path, value), body = "" },
+                { request = format("GET", path), body = value },
+            }
+        end
+        return steps[1].request
+    end
+    function response(status, _, body)
+        local step = table.remove(steps, 1)
+        if status >= 300 or body ~= step.body then
+            fail(step.request:match("%S+ %S+") .. " got " .. status .. " "
+                .. body:sub(1, 100))
+        end
+    end
+end
+
+local MODES = {
+    get = { at_random, get, reads_values = true },
+    put = { at_random, put },
+    fill = { once_each, put },
+    fill_expiring = { once_each, put_expiring },
+    etcd_get = { at_random, etcd_get, reads_values = true },
+    etcd_put = { at_random, etcd_put },
+    etcd_fill = { once_each, etcd_put },
+    check = { check },
+    waiting = { at_random, wait, is_silent = true },
+    idle = { at_random, get, is_silent = true },
+}
+
+-- wrk calls setup() and done() in one Lua state, and init() in each thread's.
+
+local threads = {}
+
+function setup(thread)
+    thread:set("thread_index", #threads)
+    table.insert(threads, thread)
+end
+
+function init(args)
+    local url = args[4 + thread_index % (#args - 3)]
+    local host, port = url:match("^http://%[?([^/]-)%]?:(%d+)$")
+    if not host then fail(url .. " is not of the form http://HOST:PORT") end
+    if #args > 4 then wrk.thread.addr = wrk.lookup(host, port)[1] end
+
+    mode_name, value_bytes = args[1], tonumber(args[3])
+    key_count = tonumber(args[2])
+    padding = string.rep("v", value_bytes - #path_of(1))
+    math.randomseed(os.time() + thread_index)
+    local send, make_request = unpack(MODES[mode_name])
+    send(make_request)
+    if mode_name == "idle" then
+        function delay() return 3600 * 1000 end
+    end
+end
+
+function done(summary, latency)
+    local mode = MODES[threads[1]:get("mode_name")]
+    local requests = summary.requests
+    local expected_bytes = requests * threads[1]:get("value_bytes")
+
+    for kind, count in pairs(summary.errors) do
+        if count > 0 then fail(kind .. " errors: " .. count) end
+    end
+    if mode[1] == once_each then fail("not all keys were written in time") end
+    if mode.is_silent and requests > 0 then fail("a client did not wait") end
+    if not mode.is_silent and requests == 0 then fail("no response came") end
+    if mode.reads_values and summary.bytes < expected_bytes then
+        fail("the responses are too short to hold the values")
+    end
+    print(requests, requests / summary.duration * 1e6,
+        latency:percentile(50) / 1000, latency:percentile(99) / 1000,
+        latency.max / 1000)
+end
