@@ -12,7 +12,7 @@
 local key_count, padding
 
 local function fail(message)
-    io.stderr:write(message, "\n")
+    print(message)
     os.exit(1)
 end
 
@@ -53,15 +53,16 @@ end
 
 -- Send one request for each key, in pipelined batches, and then exit.
 local function once_each(make_request)
-    local BATCH = 16
+    local BATCH, UNANSWERED_MAX = 16, 10000
     local sent, answered = -BATCH, 0 -- wrk only parses the first batch.
 
     function request()
         local batch = {}
-        while #batch < BATCH and sent < key_count do
-            sent = sent + 1
-            table.insert(batch, make_request(sent))
+        for key = sent + 1, math.min(sent + BATCH, key_count) do
+            table.insert(batch, make_request(key))
         end
+        sent = sent + BATCH
+        if sent - answered > UNANSWERED_MAX then fail("connections broke") end
         return table.concat(batch)
     end
     function response(status, _, body)

@@ -142,7 +142,7 @@ start_estoraje() {
 # shellcheck disable=SC2086,SC2154 # $urls is a list. bench.sh sets $keys.
 launch_wrk() {
     launch "$1" wrk -c "$3" -d "$4" -t "${5:-$(echo $urls | wc -w)}" \
-        --timeout 10 -s bench/load.lua "${urls%%[[:space:]]*}" \
+        --timeout 30 -s bench/load.lua "${urls%%[[:space:]]*}" \
         -- "$2" "$keys" "$value_bytes" $urls
 }
 
