@@ -113,3 +113,12 @@ int clock_gettime(clockid_t id, struct timespec *now) {
     }
     return 0;
 }
+
+time_t time(time_t *result) {
+    struct timespec now = {0};
+
+    clock_gettime(CLOCK_REALTIME, &now);
+    if (result != NULL)
+        *result = now.tv_sec;
+    return now.tv_sec;
+}

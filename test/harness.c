@@ -11,13 +11,14 @@
 #include <arpa/inet.h>
 #include <fcntl.h>
 #include <netinet/tcp.h>
+#include <poll.h>
 #include <strings.h>
 #include <sys/socket.h>
 #include <sys/time.h>
 #include <sys/wait.h>
 #include <time.h>
 
-#define PROCESSES_MAX 1024
+#define PROCESSES_MAX 4096
 #define PORTS_MAX     256
 #define NODE_LIMIT    64
 #define FDS_MAX       1024
@@ -74,6 +75,16 @@ char *text(const char *format, ...) {
     char *result = text_from_list(format, arguments);
     va_end(arguments);
     return result;
+}
+
+char *repeated(char byte, size_t count) {
+    return memset(calloc(count + 1, 1), byte, count);
+}
+
+bool is_one_line(const char *string) {
+    const char *newline = strchr(string, '\n');
+
+    return newline != NULL && newline > string && newline[1] == '\0';
 }
 
 int occurrences(const char *whole, const char *part) {
@@ -252,6 +263,14 @@ void node_start(struct node *node) {
     WAIT_UNTIL(node_is_ready(node));
 }
 
+struct node *node_run(const char *flags) {
+    struct node *node = node_new("a");
+
+    node->flags = flags;
+    node_start(node);
+    return node;
+}
+
 /* Wait for the node's end. The only signal that may cause it is `sent`. */
 static int node_wait_for(struct node *node, int sent) {
     EXPECT(node->pid != 0, "node %s is not running", node->name);
@@ -314,6 +333,11 @@ FILE *http_connect(int port) {
     int on = 1;
     int fd = socket(AF_INET, SOCK_STREAM, 0);
 
+    for (int i = 0; i < sandbox.node_count; i++) {
+        const struct node *node = &sandbox.nodes[i];
+        if (node->port == port && node->host != NULL)
+            inet_pton(AF_INET, node->host, &address.sin_addr);
+    }
     setsockopt(fd, SOL_SOCKET, SO_RCVTIMEO, &patience, sizeof patience);
     setsockopt(fd, SOL_SOCKET, SO_SNDTIMEO, &patience, sizeof patience);
     setsockopt(fd, IPPROTO_TCP, TCP_NODELAY, &on, sizeof on);
@@ -452,6 +476,56 @@ int http_status(int port, const char *line, const char *body) {
 void response_free(struct response response) {
     free(response.head);
     free(response.body);
+}
+
+struct response http_expect(int port, const char *line, const char *headers,
+                            const char *body, int status) {
+    struct response response = http(port, line, headers, body);
+    bool is_head = strncmp(line, "HEAD ", 5) == 0;
+
+    EXPECT(response.status == status, "expected %d for %.99s\n%sgot:\n%s%.200s",
+           status, line, headers, response.head, response.body);
+    if (status >= 400 && status != 404 && !is_head)
+        EXPECT(is_one_line(response.body), "%.99s got the text \"%s\"", line,
+               response.body);
+    return response;
+}
+
+int http_many(int port, const char *line, const char *headers, const char *body,
+              int count, int status) {
+    FILE *connections[8];
+    size_t len = body != NULL ? strlen(body) : 0;
+    int sent = 0;
+    int matches = 0;
+
+    for (size_t i = 0; i < COUNT(connections); i++)
+        connections[i] = http_connect(port);
+    while (sent < count && matches == sent) {
+        size_t batch = 0;
+
+        for (; batch < HTTP_BATCH && sent < count; batch++) {
+            char *numbered = text("%s%d", line, sent++);
+            FILE *connection = connections[batch % COUNT(connections)];
+            assert_true(http_send(connection, numbered, headers, body, len));
+            free(numbered);
+        }
+        for (size_t i = 0; i < batch; i++) {
+            FILE *connection = connections[i % COUNT(connections)];
+            struct response response = http_receive(connection, false);
+            if (response.status == status)
+                matches++;
+            response_free(response);
+        }
+    }
+    for (size_t i = 0; i < COUNT(connections); i++)
+        fclose(connections[i]);
+    return matches;
+}
+
+bool http_has_input(FILE *connection, int timeout_ms) {
+    struct pollfd input = {.fd = fileno(connection), .events = POLLIN};
+
+    return poll(&input, 1, timeout_ms) == 1;
 }
 
 /* ---- Running the tests */

@@ -79,6 +79,12 @@ void sleep_ms(int64_t ms);
 /* Return a new string that is formatted as by printf(). */
 PRINTF(1) char *text(const char *format, ...);
 
+/* Return a new string of `count` equal bytes. */
+char *repeated(char byte, size_t count);
+
+/* Return whether a string is some text and then its only newline. */
+bool is_one_line(const char *string);
+
 /* Return how often `part` occurs in `whole`. */
 int occurrences(const char *whole, const char *part);
 
@@ -110,7 +116,8 @@ struct node {
     const char *name; /* The data directory is NAME, and the log NAME.log. */
     int port;
     int peer_port;
-    pid_t pid; /* It is 0 once the test has seen the process end. */
+    const char *host; /* An IPv4 address, or NULL for 127.0.0.1. */
+    pid_t pid;        /* It is 0 once the test has seen the process end. */
 
     /* These are shell text, which a test may set before it starts the node. */
     const char *prefix;   /* Before the program: "env A=b", "unshare -r". */
@@ -125,6 +132,9 @@ struct node *node_new(const char *name);
 /* Start the process. node_start() also waits until /_ready answers 200. */
 void node_spawn(struct node *node);
 void node_start(struct node *node);
+
+/* Return a new node named "a" that has been started with these flags. */
+struct node *node_run(const char *flags);
 
 /* Wait until the node has ended, and return its exit code. A crash or a report
  * from a sanitizer fails the test. */
@@ -150,7 +160,8 @@ struct response {
     size_t len;
 };
 
-/* Connect to a port of 127.0.0.1. Return NULL if that fails. */
+/* Connect to a port of 127.0.0.1, or of the host of the node that has this
+ * port. Return NULL if that fails. */
 FILE *http_connect(int port);
 
 /* Send bytes as they are, and return whether all of them were sent. */
@@ -174,5 +185,22 @@ int http_status(int port, const char *line, const char *body);
 /* Return a copy of the value of a header, or "" if the response has none. */
 char *response_header(struct response response, const char *name);
 void response_free(struct response response);
+
+/* ---- Requests that assert, for the main thread only */
+
+/* Like http(), but fail the test unless the response has this status. An error
+ * must also have one line of text, except that a key's 404 has none. */
+struct response http_expect(int port, const char *line, const char *headers,
+                            const char *body, int status);
+
+/* Make `count` requests, in batches that are pipelined on eight connections.
+ * `line` is followed by 0, 1, 2 and so on. Return how many responses have the
+ * status. The first batch that gets any other status is the last. */
+#define HTTP_BATCH 256
+int http_many(int port, const char *line, const char *headers, const char *body,
+              int count, int status);
+
+/* Return whether a response begins to arrive within the time. */
+bool http_has_input(FILE *connection, int timeout_ms);
 
 #endif
