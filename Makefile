@@ -20,17 +20,19 @@ install: estoraje ## Install it in /usr/local/bin (PREFIX=..., DESTDIR=...)
 
 # ---- A local cluster, which keeps its data and logs in data/.
 
-start: ## Start one etcd and three nodes on ports 8000, 8001 and 8002
+start: programs ## Start one etcd and three nodes on ports 8000, 8001 and 8002
+status: ## Print the state of those nodes
+stop: ## Stop those nodes and their etcd
+start status stop: ; @test/cluster.sh $@
+tour: programs ## Watch nodes fail, return and join, with explanations
+	@test/tour.sh
+test-readme: programs ## Run the commands in README.md as they are written
+	@test/need.sh etcdctl:etcd-client ip:iproute2 haproxy:haproxy nginx:nginx \
+	    ccache:ccache chromium:chromium && test/readme.sh
+programs:
 	@test/need.sh $(firstword $(CC)):gcc stdio.h:libc6-dev etcd:etcd-server curl:curl
 	@$(MAKE) -s estoraje
-	@test/cluster.sh start
-
-status: ## Print the state of the nodes
-stop: ## Stop the nodes and etcd
-status stop:
-	@test/cluster.sh $@
-
-.PHONY: start status stop
+.PHONY: start status stop tour test-readme programs
 
 # ---- Tests. test/README.md describes them.
 

@@ -17,13 +17,8 @@ NODES="node1 node2 node3"
 # Ignore the user's .curlrc and proxy settings.
 curl() { command curl -q --silent --noproxy '*' --max-time 10 "$@"; }
 
-port() {
-    case $1 in
-    etcd) echo 2479 ;;
-    node*) echo $((7999 + ${1#node})) ;;
-    esac
-}
-
+port() { [ "$1" = etcd ] && echo 2479 || echo $((7999 + ${1#node})); }
+peer_port() { [ "$1" = etcd ] && echo 2480 || echo $((8999 + ${1#node})); }
 url() { echo "http://127.0.0.1:$(port "$1")"; }
 pid() { cat "data/$1.pid" 2>/dev/null; }
 
@@ -37,15 +32,16 @@ wait_until() {
     done
 }
 
+# port_is_free PORT
 # curl exits with 7 if the connection is refused.
 port_is_free() {
-    curl --max-time 1 -o /dev/null "$(url "$1")"
+    curl --max-time 1 -o /dev/null "http://127.0.0.1:$1"
     [ $? = 7 ]
 }
 
 # A process ID may have passed to another program, so we also look for the data
 # directory in the command line. Linux has that in /proc, and other systems have
-# ps. In a chroot neither may work, and we look at the port instead.
+# ps. In a chroot neither may work, and we look at the peer port instead.
 is_running() {
     [ -s "data/$1.pid" ] || return 1
     if [ -d /proc/self ]; then
@@ -53,7 +49,7 @@ is_running() {
     elif ps -p $$ >/dev/null 2>&1; then
         ps -ww -p "$(pid "$1")" -o args= | grep -qF "$DATA/$1"
     else
-        kill -0 "$(pid "$1")" 2>/dev/null && ! port_is_free "$1"
+        kill -0 "$(pid "$1")" 2>/dev/null && ! port_is_free "$(peer_port "$1")"
     fi
 }
 
@@ -86,7 +82,7 @@ launch() {
     name=$1
     shift
     has_stopped "$name" || return 0
-    wait_until 2 port_is_free "$name" ||
+    wait_until 2 port_is_free "$(port "$name")" ||
         give_up "Cannot start $name: another program has port $(port "$name")."
     setsid=$(command -v setsid) || set -m
     $setsid "$@" </dev/null >>"data/$name.log" 2>&1 &
@@ -118,11 +114,11 @@ start() {
         --data-dir "$DATA/etcd" --auto-compaction-retention 1 \
         --listen-client-urls "$(url etcd)" \
         --advertise-client-urls "$(url etcd)" \
-        --listen-peer-urls http://127.0.0.1:2480
+        --listen-peer-urls "http://127.0.0.1:$(peer_port etcd)"
     wait_until_ready etcd
     for node in $NODES; do
         launch "$node" ./estoraje -name "$node" -etcd "$(url etcd)" \
-            -port "$(port "$node")" -peerPort $(($(port "$node") + 1000)) \
+            -port "$(port "$node")" -peerPort "$(peer_port "$node")" \
             -dataPath "$DATA/$node"
     done
     for node in $NODES; do

@@ -68,10 +68,10 @@ install_packages() {
     fi
 }
 
-# Installing etcd-server starts a system-wide etcd, now and at every boot. We
-# only need the executable.
-disable_etcd_service() {
-    as_root systemctl -q disable --now etcd || as_root service etcd stop
+# Installing a server also starts it, now and at every boot. We only need its
+# executable.
+disable_service() {
+    as_root systemctl -q disable --now "$1" || as_root service "$1" stop
 }
 
 find_missing "$@"
@@ -81,9 +81,11 @@ can_install || exit_with_instructions
 echo "Installing packages:$packages"
 # shellcheck disable=SC2086 # Each package is a separate argument.
 install_packages $packages || exit_with_instructions
-case $packages in
-*etcd-server*) disable_etcd_service >/dev/null 2>&1 ;;
-esac
+for package in $packages; do
+    case $package in
+    etcd-server | haproxy | nginx) disable_service "${package%-server}" ;;
+    esac >/dev/null 2>&1
+done
 
 find_missing "$@"
 [ -z "$missing" ] || exit_with_instructions
