@@ -51,7 +51,8 @@ $(filter build/test/cluster_%,$(TESTS)): test/cluster.c
 build/estoraje-%: $(PROGRAM) | build/faults.so
 	$(COMPILE) $(SANITIZE) -o $@ estoraje.c ring.c
 build/faults.so: test/faults.c
-	@test/need.sh cmocka.h:libcmocka-dev curl:curl etcd:etcd-server etcdctl:etcd-client
+	@test/need.sh cmocka.h:libcmocka-dev curl:curl etcd:etcd-server etcdctl:etcd-client \
+	    jq:jq $(if $(wildcard /proc/self/ns),tc:iproute2 nft:nftables)
 	@mkdir -p build/test
 	$(COMPILE) -shared -fPIC -o $@ $< -ldl
 .PRECIOUS: build/estoraje-%

@@ -1,0 +1,150 @@
+/*
+ * cluster_capacity.c - A cluster at the limits of its disks and its memory.
+ */
+#include "cluster.h"
+
+#include <pthread.h>
+
+/* ---- A full disk */
+
+/* Make a request about the key with this number, and return the status. The
+ * key is so long that a tombstone is nearly as large as the record. */
+static int long_key_request(FILE *connection, const char *method, int number,
+                            const char *body) {
+    char line[1100];
+
+    snprintf(line, sizeof line, "%s /%01000d", method, number);
+    http_send(connection, line, "", body, body != NULL ? strlen(body) : 0);
+    struct response response = http_receive(connection, false);
+    response_free(response);
+    return response.status;
+}
+
+/* Write keys until the disk is full, and return how many there are. */
+static int disk_fill(FILE *connection) {
+    for (int count = 0;; count++) {
+        int status = long_key_request(connection, "PUT", count, "value");
+        if (status == 507)
+            return count;
+        assert_int_equal(status, 201);
+    }
+}
+
+/* Only c has a small disk. The others must refuse writes on its behalf. */
+static void test_deletes_free_the_full_disk_of_one_node(void) {
+    if (shell("mkdir c && unshare -rm mount -t tmpfs none c 2>mount.log") != 0)
+        test_skip("this system does not allow `unshare -rm mount`");
+    cluster_create(1);
+    a->flags = b->flags = c->flags = text("%s -sync second", a->flags);
+    c->prefix = "unshare -rm sh -c"
+                " 'mount -t tmpfs -o size=16m none c && exec \"$@\"' sh";
+    etcd_start();
+    cluster_spawn("abc");
+    cluster_settle("abc");
+    load_start("ab");
+
+    FILE *connection = http_connect(a->port);
+    int count = disk_fill(connection);
+    assert_in_range(count, 1000, 16000);
+    assert_int_equal(long_key_request(connection, "GET", 0, NULL), 200);
+    for (int i = 0; i < count; i++)
+        assert_int_equal(long_key_request(connection, "DELETE", i, NULL), 204);
+
+    /* At least half of the space comes back. */
+    WAIT_UNTIL(long_key_request(connection, "PUT", 0, "value") == 201);
+    char *value = text("%100000s", "");
+    for (int i = 1; i < count / 200; i++)
+        WAIT_UNTIL(long_key_request(connection, "PUT", i, value) == 201);
+    fclose(connection);
+    load_stop(FULL_DISK);
+    load_verify("abc");
+}
+
+/* ---- Large values */
+
+#define TRANSFERS 30
+#define VALUE_LEN (16 * MIB)
+
+static char large_value[VALUE_LEN];
+
+struct transfer {
+    pthread_t thread;
+    const char *line;
+    bool is_upload;
+    int status;
+    bool is_intact; /* The response has large_value as its body. */
+};
+
+static void *transfer_main(void *argument) {
+    struct transfer *transfer = argument;
+    const char *body = transfer->is_upload ? large_value : NULL;
+    FILE *connection = http_connect(a->port);
+
+    http_send(connection, transfer->line, "", body, body ? VALUE_LEN : 0);
+    struct response response = http_receive(connection, false);
+    transfer->status = response.status;
+    transfer->is_intact = response.len == VALUE_LEN &&
+                          memcmp(response.body, large_value, VALUE_LEN) == 0;
+    response_free(response);
+    if (connection != NULL)
+        fclose(connection);
+    return NULL;
+}
+
+/* Upload or download all values at the same time, through node a. */
+static void transfers_run(bool is_upload) {
+    struct transfer transfers[TRANSFERS];
+
+    for (int i = 0; i < TRANSFERS; i++) {
+        transfers[i] = (struct transfer){.is_upload = is_upload};
+        transfers[i].line = text("%s /%d", is_upload ? "PUT" : "GET", i);
+        pthread_create(&transfers[i].thread, NULL, transfer_main,
+                       &transfers[i]);
+    }
+    for (int i = 0; i < TRANSFERS; i++)
+        pthread_join(transfers[i].thread, NULL);
+    for (int i = 0; i < TRANSFERS; i++) {
+        assert_int_equal(transfers[i].status, is_upload ? 201 : 200);
+        assert_true(is_upload || transfers[i].is_intact);
+    }
+}
+
+/* Return the most memory that a node has ever used. Only Linux tells. */
+static size_t peak_memory_bytes(const struct node *node) {
+    char *status = file_read(text("/proc/%d/status", (int)node->pid), NULL);
+    char *peak = strstr(status, "VmHWM:");
+
+    return peak != NULL ? strtoul(peak + strlen("VmHWM:"), NULL, 10) * 1024 : 0;
+}
+
+static void test_thirty_clients_transfer_the_largest_values(void) {
+    for (size_t i = 0; i < VALUE_LEN; i++)
+        large_value[i] = (char)(i % 251);
+    cluster_create(1);
+
+    /* By default, ASan keeps 256 MiB of what has been freed. */
+    a->prefix = "env ASAN_OPTIONS=$ASAN_OPTIONS:quarantine_size_mb=1";
+    b->prefix = c->prefix = a->prefix;
+    etcd_start();
+    cluster_spawn("abc");
+    cluster_settle("abc");
+    long view = status_view(a);
+
+    load_start("abc");
+    transfers_run(true);
+    transfers_run(false);
+    assert_int_equal(status_view(a), view);
+    load_finish(SEAMLESS);
+    for (const char *name = "abc"; *name != '\0'; name++)
+        assert_in_range(peak_memory_bytes(node_named(*name)), 0,
+                        TRANSFERS * VALUE_LEN * 3 / 4);
+}
+
+int main(void) {
+    static const struct test tests[] = {
+        TEST(test_deletes_free_the_full_disk_of_one_node),
+        TEST(test_thirty_clients_transfer_the_largest_values),
+    };
+
+    return tests_run(tests, COUNT(tests));
+}

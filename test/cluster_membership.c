@@ -1,0 +1,360 @@
+/*
+ * cluster_membership.c - Nodes found a cluster, join it, restart and leave it,
+ * and any of them answers any request.
+ */
+#include "cluster.h"
+
+static int decommission(const struct node *asked, const char *name) {
+    return http_status(asked->port, text("DELETE /_nodes/delete/%s", name),
+                       NULL);
+}
+
+/* Return the position of a node in a key's chain, or -1 if it is not in it. */
+static int rank_of(const struct node *node, const char *key) {
+    char *replicas = replicas_of(node, key);
+    char *own = strstr(replicas, text("\"127.0.0.1:%d\"", node->port));
+
+    if (own == NULL)
+        return -1;
+    *own = '\0';
+    return occurrences(replicas, ",");
+}
+
+/* Return a key for which rank_of() is `rank`. */
+static char *key_with_rank(const struct node *node, const char *prefix,
+                           int rank) {
+    for (int i = 0; i < 1000; i++) {
+        char *key = text("%s%d", prefix, i);
+        if (rank_of(node, key) == rank)
+            return key;
+    }
+    fail_msg("no key has node %s at rank %d", node->name, rank);
+    return NULL;
+}
+
+/* ---- Founding */
+
+static void test_founder_serves_no_key_until_there_are_two_copies(void) {
+    cluster_create(1);
+    node_spawn(a);
+    WAIT_UNTIL(node_logged(a, "etcd is unavailable") > 0);
+    assert_int_equal(http_status(a->port, "GET /_health", NULL), 200);
+    assert_int_equal(http_status(a->port, "GET /_ready", NULL), 503);
+    assert_int_equal(http_status(a->port, "GET /key", NULL), 503);
+
+    etcd_start();
+    WAIT_UNTIL(status_view(a) > 0);
+    FILE *reader = request_begin(a, "GET /key", "", NULL);
+    assert_int_equal(http_status(a->port, "PUT /key", "refused"), 503);
+    assert_int_equal(request_end(reader).status, 503);
+    assert_int_equal(http_status(a->port, "GET /_ready", NULL), 503);
+
+    node_spawn(b);
+    cluster_settle("ab");
+    assert_int_equal(http_status(a->port, "PUT /key", "value"), 201);
+    assert_int_equal(decommission(a, "b"), 409);
+}
+
+static void test_standalone_directory_founds_a_cluster_but_joins_none(void) {
+    cluster_create(1);
+    etcd_start();
+    const char *clustered = a->flags;
+    a->flags = d->flags = "";
+    node_start(a);
+    node_start(d);
+    bulk_put(a, 100, 100);
+    node_stop(a);
+    node_stop(d);
+
+    a->flags = d->flags = clustered;
+    node_spawn(a);
+    WAIT_UNTIL(status_view(a) > 0);
+    cluster_spawn("bc");
+    cluster_settle("abc");
+    bulk_expect(c, 100, 100);
+
+    node_spawn(d);
+    assert_int_equal(node_wait(d), 1);
+    assert_int_equal(node_logged(d, "another cluster"), 1);
+
+    /* On its own, a member would serve values that the others replace. */
+    node_kill(c);
+    c->flags = "";
+    node_spawn(c);
+    assert_int_equal(node_wait(c), 1);
+    assert_int_equal(node_logged(c, "-etcd"), 1);
+}
+
+/* ---- A cluster at rest */
+
+static void test_status_describes_the_cluster(void) {
+    cluster_start("abc");
+    char *status = http(a->port, "GET /_cluster_status", "", NULL).body;
+    file_write("status.log", status, strlen(status));
+    int code = shell("jq -e '.view > 0 and .moving == 0 and .etcd == true"
+                     " and (.nodes | sort_by(.name) | .[1]) == {name: \"b\","
+                     "     address: \"127.0.0.1:%d\", status: \"Ready\"}"
+                     " and (.chains | map(sort | add)) == [range(%d) | \"abc\"]"
+                     "' status.log >jq.log",
+                     b->port, PARTITIONS);
+    assert_int_equal(code, 0);
+
+    for (int rank = 0; rank < REPLICAS; rank++) {
+        char *key = key_with_rank(a, "/key", rank);
+        assert_string_equal(replicas_of(a, key), replicas_of(b, key));
+        assert_int_equal(occurrences(replicas_of(a, key), ":"), REPLICAS);
+    }
+}
+
+/* Neither clients nor strangers on the peer port cause a write to etcd. */
+static void test_undisturbed_cluster_writes_nothing_to_etcd(void) {
+    static char noise[100000];
+    const char *strangers[] = {"", "x", "GET / HTTP/1.1\r\n\r\n", noise};
+    const char *query = "get estoraje/view -w fields | grep ModRevision";
+
+    for (size_t i = 0; i < sizeof noise - 1; i++)
+        noise[i] = (char)(1 + random() % 255);
+    cluster_start("abc");
+    load_start("abc");
+    long view = status_view(a);
+    char *revision = etcdctl(etcd, query);
+
+    for (size_t i = 0; i < COUNT(strangers); i++) {
+        FILE *connection = http_connect(a->peer_port);
+        assert_non_null(connection);
+        http_write(connection, strangers[i], strlen(strangers[i]));
+        assert_int_equal(fgetc(connection), EOF);
+        assert_int_not_equal(ferror(connection) ? errno : 0, EAGAIN);
+        fclose(connection);
+    }
+    load_finish(SEAMLESS);
+    assert_int_equal(status_view(a), view);
+    assert_string_equal(etcdctl(etcd, query), revision);
+}
+
+static void test_node_forwards_every_kind_of_request(void) {
+    cluster_start("abcd");
+    char *key = key_with_rank(d, "/key", -1);
+    char *get = text("GET %s", key);
+    char *post = text("POST %s", key);
+    char *delete = text("DELETE %s", key);
+
+    FILE *waiter = request_begin(d, text("%s?wait=25", get), "", NULL);
+    assert_int_equal(http_status(d->port, get, NULL), 404);
+    struct response created =
+        http(d->port, post, "Content-Type: a/b\r\nTTL: 1000\r\n", "one");
+    char *etag = response_header(created, "ETag");
+    assert_int_equal(created.status, 201);
+    assert_string_equal(request_end(waiter).body, "one");
+
+    struct response head = http(d->port, text("HEAD %s", key), "", NULL);
+    assert_string_equal(response_header(head, "ETag"), etag);
+    assert_string_equal(response_header(head, "Content-Type"), "a/b");
+    assert_string_equal(response_header(head, "Content-Length"), "3");
+    assert_in_range(atoi(response_header(head, "TTL")), 900, 1001);
+
+    char *if_match = text("If-Match: %s\r\n", etag);
+    char *if_none_match = text("If-None-Match: %s\r\n", etag);
+    assert_int_equal(http(d->port, get, if_none_match, NULL).status, 304);
+    assert_int_equal(http(d->port, post, if_none_match, "no").status, 412);
+    assert_int_equal(http(d->port, post, if_match, "two").status, 204);
+    assert_int_equal(http(d->port, get, if_match, NULL).status, 412);
+    assert_int_equal(http(d->port, delete, if_match, NULL).status, 412);
+    expect_read(d, key, "two");
+    assert_int_equal(http_status(d->port, delete, NULL), 204);
+    assert_int_equal(http_status(d->port, delete, NULL), 404);
+
+    /* Node d has no replica of about a quarter of these keys. */
+    bulk_put(d, 100, 100);
+    bulk_put(d, 30, 200000);
+    bulk_expect(d, 30, 200000);
+    char *listing = http(d->port, "GET /?list&prefix=bulk/100/", "", NULL).body;
+    assert_int_equal(occurrences(listing, "\n"), 100);
+    for (int i = 0; i < 100; i++)
+        assert_int_equal(occurrences(listing, text("/%05d\n", i)), 1);
+}
+
+/* ---- Joining and leaving */
+
+static void test_nodes_join_and_leave_unnoticed(void) {
+    cluster_start("abc");
+    load_start("bc");
+    cluster_spawn("de");
+    cluster_settle("abcde");
+    assert_int_equal(decommission(b, "nobody"), 404);
+
+    assert_int_equal(decommission(b, "a"), 202);
+    assert_int_equal(decommission(d, "d"), 202);
+    assert_int_equal(node_wait(a), 0);
+    assert_int_equal(node_wait(d), 0);
+    cluster_settle("bce");
+    load_finish(SEAMLESS);
+    load_verify("e");
+    assert_int_equal(node_logged(b, "a is leaving"), 1);
+    assert_int_equal(node_logged(b, "a has been decommissioned"), 1);
+}
+
+static void test_dead_node_is_decommissioned(void) {
+    cluster_start("abcd");
+    load_start("bcd");
+    node_kill(a);
+    WAIT_UNTIL(status_has(b, "\"Down\""));
+    assert_int_equal(decommission(b, "a"), 202);
+    cluster_settle("bcd");
+    load_finish(FAILOVER);
+}
+
+static void test_join_survives_the_death_of_all_nodes(void) {
+    cluster_start("abc");
+    load_start("abc");
+    node_spawn(d);
+    WAIT_UNTIL(node_logged(a, "d has begun to catch up") > 0);
+    cluster_kill("abcd");
+    cluster_spawn("abcd");
+    cluster_settle("abcd");
+    load_finish(OUTAGE);
+    load_verify("d");
+}
+
+/* The second process has another address and an empty directory. */
+static void test_new_process_takes_over_a_name(void) {
+    cluster_start("abc");
+    load_start("ab");
+    d->flags = text("%s -name c", d->flags);
+    node_spawn(d);
+    assert_int_equal(node_wait(c), 1);
+    assert_int_equal(node_logged(c, "taken over"), 1);
+    cluster_settle("abd");
+    load_finish(FAILOVER);
+    load_verify("d");
+}
+
+/* ---- Restarting */
+
+/* The saved views have only addresses that are no longer right. */
+static void test_all_nodes_move_to_new_addresses(void) {
+    cluster_start("abc");
+    bulk_put(a, 100, 100);
+    assert_int_equal(http(a->port, "PUT /lock", "TTL: 1\r\n", "").status, 201);
+    cluster_kill("abc");
+    for (const char *name = "abc"; *name != '\0'; name++) {
+        node_named(*name)->port = port_reserve();
+        node_named(*name)->peer_port = port_reserve();
+    }
+    cluster_spawn("abc");
+    cluster_settle("abc");
+    bulk_expect(b, 100, 100);
+    WAIT_UNTIL(http_status(b->port, "GET /lock", NULL) == 404);
+}
+
+static void test_rolling_restart_goes_unnoticed(void) {
+    static const char *const others[] = {"bc", "ac", "ab"};
+
+    cluster_start("abc");
+    for (size_t i = 0; i < COUNT(others); i++) {
+        struct node *node = node_named("abc"[i]);
+
+        load_start(others[i]);
+        node_stop(node);
+        load_progress();
+        node_spawn(node);
+        cluster_settle("abc");
+        load_finish(SEAMLESS);
+    }
+}
+
+/* A load balancer sends requests as soon as the port is open. */
+static void test_starting_node_holds_requests(void) {
+    cluster_start("abc");
+    put(a, "/key", "value");
+    node_stop(c);
+    c->can_have_faults = true;
+    node_fault(c, "hanging-read", true);
+    node_spawn(c);
+    WAIT_UNTIL(http_status(c->port, "GET /_health", NULL) == 200);
+
+    FILE *reader = request_begin(c, "GET /key", "", NULL);
+    FILE *writer = request_begin(c, "PUT /other", "", "value");
+    assert_int_equal(http_status(c->port, "GET /_ready", NULL), 503);
+    assert_int_equal(node_logged(c, "has started"), 0);
+    node_fault(c, "hanging-read", false);
+    assert_string_equal(request_end(reader).body, "value");
+    assert_int_equal(request_end(writer).status, 201);
+}
+
+/* Node a is the head of both keys when it dies, and b is not a replica. */
+static void test_waiting_and_expiry_outlive_the_head(void) {
+    enum { TTL = 3 };
+    char *key;
+    int attempt = 0;
+
+    cluster_start("abcd");
+    do {
+        key = key_with_rank(a, text("/%d-", attempt++), 0);
+    } while (rank_of(b, key) >= 0);
+    char *lock = key_with_rank(a, "/lock", 0);
+
+    FILE *waiter = request_begin(b, text("GET %s?wait=25", key), "", NULL);
+    int64_t locked_at = now_ms();
+    struct response old =
+        http(b->port, text("PUT %s", lock), text("TTL: %d\r\n", TTL), "mine");
+    assert_int_equal(old.status, 201);
+    node_kill(a);
+
+    struct response expired = http(c->port, text("GET %s?wait=25", lock),
+                                   "If-None-Match: *\r\n", NULL);
+    assert_int_equal(expired.status, 404);
+    assert_true(now_ms() - locked_at >= TTL * 1000);
+    put(c, key, "news");
+    assert_string_equal(request_end(waiter).body, "news");
+
+    /* An ETag is a fencing token, so it increases under the new head too. */
+    struct response new = http(b->port, text("PUT %s", lock), "", "yours");
+    assert_true(
+        strcmp(response_header(new, "ETag"), response_header(old, "ETag")) > 0);
+}
+
+static void test_log_tells_the_story_of_a_failure(void) {
+    static const char *const story[] = {"c is down",
+                                        "c is evicted",
+                                        "c has started",
+                                        "c is up",
+                                        "c has begun to catch up",
+                                        "c is promoted"};
+
+    cluster_start("abc");
+    assert_true(node_logged(a, text("ready on 127.0.0.1:%d", a->port)) > 0);
+    size_t start = strlen(file_read("a.log", NULL));
+    node_kill(c);
+    WAIT_UNTIL(status_chains_with(a, c) == 0);
+    node_spawn(c);
+    cluster_settle("abc");
+
+    char *news = file_read("a.log", NULL) + start;
+    for (size_t i = 0; i < COUNT(story); i++)
+        EXPECT(strstr(news, story[i]), "a has not logged \"%s\"", story[i]);
+
+    /* One line covers all partitions that change in the same way. */
+    assert_in_range(occurrences(news, "is evicted"), 1, PARTITIONS / 2);
+}
+
+int main(void) {
+    static const struct test tests[] = {
+        TEST(test_founder_serves_no_key_until_there_are_two_copies),
+        TEST(test_standalone_directory_founds_a_cluster_but_joins_none),
+        TEST(test_status_describes_the_cluster),
+        TEST(test_undisturbed_cluster_writes_nothing_to_etcd),
+        TEST(test_node_forwards_every_kind_of_request),
+        TEST(test_nodes_join_and_leave_unnoticed),
+        TEST(test_dead_node_is_decommissioned),
+        TEST(test_join_survives_the_death_of_all_nodes),
+        TEST(test_new_process_takes_over_a_name),
+        TEST(test_all_nodes_move_to_new_addresses),
+        TEST(test_rolling_restart_goes_unnoticed),
+        TEST(test_starting_node_holds_requests),
+        TEST(test_waiting_and_expiry_outlive_the_head),
+        TEST(test_log_tells_the_story_of_a_failure),
+    };
+
+    return tests_run(tests, COUNT(tests));
+}

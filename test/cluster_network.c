@@ -1,0 +1,264 @@
+/*
+ * cluster_network.c - Networks that are broken or slow, and much data.
+ *
+ * This program runs as root of a user namespace of its own, so it needs Linux
+ * but no privileges. Each node is on a "machine", which is a network namespace
+ * with one cable to a router. etcd and the clients are on that router, where
+ * nft drops or rejects packets. tc makes a cable slow.
+ */
+#include "cluster.h"
+
+#define ROUTER "10.0.0.1"
+
+static bool has_namespace;
+
+/* Run a shell command that must succeed. */
+#define MUST(...) assert_int_equal(shell(__VA_ARGS__), 0)
+
+/* ---- Machines */
+
+static bool namespace_is_possible(void) {
+    return system("unshare -rn sh -ec 'ip link add type veth;"
+                  " nft add table ip router;"
+                  " echo 1 >/proc/sys/net/ipv4/ip_forward' 2>/dev/null") == 0;
+}
+
+static void namespace_require(void) {
+    if (!has_namespace)
+        test_skip("this system does not allow `unshare -rn` with veth and nft");
+    etcd_host = "0.0.0.0";
+}
+
+/* Give a node a machine. Both ends of its cable are named after its address,
+ * which is never reused, because a namespace takes a while to disappear. */
+static void machine_create(struct node *node) {
+    static int count = 1;
+    char *host = text("10.0.0.%d", ++count);
+    char *marker = text("%s.machine", node->name);
+    pid_t pid =
+        process_start("exec unshare -n sh -c 'touch %s; sleep 600'", marker);
+
+    WAIT_UNTIL(access(marker, F_OK) == 0);
+    node->host = host;
+    node->prefix = text("nsenter -t %d -n", (int)pid);
+    node->flags = text("-etcd http://%s:%d -host %s", ROUTER, etcd->port, host);
+    MUST("ip link add name %s up type veth peer name %s netns %d &&"
+         " ip route add %s dev %s src " ROUTER,
+         host, host, (int)pid, host, host);
+    MUST("%s sh -ec 'ip link set lo up; ip link set dev %s up;"
+         " ip address add %s peer " ROUTER " dev %s;"
+         " ip route add default via " ROUTER "'",
+         node->prefix, host, host, host);
+}
+
+static void network_repair(void) {
+    MUST(
+        "nft 'flush ruleset; add table ip router;"
+        " add chain ip router forward { type filter hook forward priority 0; };"
+        " add chain ip router input { type filter hook input priority 0; }'");
+}
+
+/* Start a, b and c, and prepare a machine for d. */
+static void network_start(void) {
+    namespace_require();
+    MUST("ip link set lo up && ip address replace " ROUTER " dev lo &&"
+         " echo 1 >/proc/sys/net/ipv4/ip_forward");
+    network_repair();
+    cluster_create(1);
+    for (const char *name = "abcd"; *name != '\0'; name++)
+        machine_create(node_named(*name));
+    etcd_start();
+    cluster_spawn("abc");
+    cluster_settle("abc");
+}
+
+/* Apply an nft statement, such as "drop", to the packets in one direction. */
+static void network_break(const struct node *from, const struct node *to,
+                          const char *statement) {
+    MUST("nft add rule ip router forward ip saddr %s ip daddr %s %s",
+         from->host, to->host, statement);
+}
+
+/* Limit what a node can receive. */
+static void network_limit(const struct node *node, const char *rate) {
+    MUST("tc qdisc replace dev %s root tbf rate %s burst 64k latency 20ms",
+         node->host, rate);
+}
+
+/* ---- Broken links */
+
+/* Wait until a has seen b or c leave all chains, and return that node. */
+static struct node *wait_for_eviction(void) {
+    WAIT_UNTIL(status_chains_with(a, b) + status_chains_with(a, c) ==
+               PARTITIONS);
+    return status_chains_with(a, b) < status_chains_with(a, c) ? b : c;
+}
+
+/* The clients of c can still reach it, and it does not learn of its eviction. */
+static void test_isolated_node_serves_no_old_value(void) {
+    network_start();
+    put(a, "/key", "old");
+    load_start("ab");
+    MUST("nft 'add rule ip router forward ip saddr %s drop;"
+         " add rule ip router forward ip daddr %s drop;"
+         " add rule ip router input ip saddr %s tcp dport %d drop'",
+         c->host, c->host, c->host, etcd->port);
+    assert_ptr_equal(wait_for_eviction(), c);
+    put(a, "/key", "new");
+
+    FILE *writer = request_begin(c, "PUT /other", "", "refused");
+    assert_int_equal(http_status(c->port, "GET /key", NULL), 503);
+    assert_int_equal(request_end(writer).status, 503);
+    assert_int_equal(http_status(c->port, "GET /_ready", NULL), 503);
+
+    network_repair();
+    cluster_settle("abc");
+    load_finish(FAILOVER);
+    load_verify("c");
+    assert_int_equal(http_status(c->port, "GET /other", NULL), 404);
+}
+
+/* Break the link from b to c, and perhaps the other direction too. Once a chain
+ * has evicted one of the two, that node must stay out of it. */
+static void check_broken_link(const char *statement, bool is_both_ways) {
+    enum { SEVERAL_RETRIES_MS = 2500 };
+
+    network_start();
+    put(a, "/key", "old");
+    load_start("a");
+    network_break(b, c, statement);
+    if (is_both_ways)
+        network_break(c, b, statement);
+    wait_for_eviction();
+    put(a, "/key", "new");
+    FILE *readers[] = {request_begin(b, "GET /key", "", NULL),
+                       request_begin(c, "GET /key", "", NULL)};
+    load_finish(FAILOVER);
+
+    load_start("a");
+    long view = status_view(a);
+    sleep_ms(SEVERAL_RETRIES_MS);
+    assert_int_equal(status_view(a), view);
+    network_repair();
+    cluster_settle("abc");
+    load_finish(SEAMLESS);
+    load_verify("bc");
+
+    for (size_t i = 0; i < COUNT(readers); i++) {
+        struct response response = request_end(readers[i]);
+        if (response.status != 503)
+            assert_string_equal(response.body, "new");
+    }
+}
+
+static void test_link_drops_packets_in_one_direction(void) {
+    check_broken_link("drop", false);
+}
+
+/* To each of the two nodes, it looks as if the other one had exited. */
+static void test_link_resets_connections(void) {
+    check_broken_link("meta l4proto tcp reject with tcp reset", true);
+}
+
+/* A wrong MTU does this. Heartbeats get through, but a view does not. */
+static void test_link_drops_large_packets(void) {
+    network_start();
+    load_start("a");
+    network_break(b, c, "ip length gt 1000 drop");
+    network_break(c, b, "ip length gt 1000 drop");
+    FILE *writer = request_begin(a, "PUT /key", "", text("%3000s", ""));
+    wait_for_eviction();
+    fclose(writer);
+    bulk_put(a, 100, 3000);
+    load_finish(FAILOVER);
+}
+
+/* ---- Slow links */
+
+/* Heartbeats and the writes of clients must not queue behind the old data. */
+static void test_join_over_100_mbit_goes_unnoticed(void) {
+    network_start();
+    bulk_put(a, 3, 16 * MIB);
+    bulk_put(a, 300, 60000);
+    load_start("abc");
+    network_limit(d, "100mbit");
+    node_spawn(d);
+    cluster_settle("abcd");
+    load_finish(SEAMLESS);
+    assert_int_equal(node_logged(a, "is evicted"), 0);
+    bulk_expect(d, 3, 16 * MIB);
+}
+
+/* When a pauses, b and c have the beginning of some logs. If they took those
+ * for complete, they would evict a, and then make it discard its logs. */
+static void test_half_refilled_nodes_do_not_evict_the_complete_one(void) {
+    enum { VALUES = 500, LEN = 16000, LONGER_THAN_A_FAILOVER_MS = 3000 };
+
+    network_start();
+    bulk_put(a, VALUES, LEN);
+    load_start("a");
+    cluster_kill("bc");
+    cluster_wipe("bc");
+    network_limit(b, "10mbit");
+    network_limit(c, "10mbit");
+    cluster_spawn("bc");
+    WAIT_UNTIL(
+        (sleep_ms(100), shell("[ $(cat [bc]/[0-9]* 2>cat.log | wc -c) -gt %d ]",
+                              VALUES * LEN / 3) == 0));
+
+    kill(a->pid, SIGSTOP);
+    network_limit(b, "10gbit");
+    network_limit(c, "10gbit");
+    sleep_ms(LONGER_THAN_A_FAILOVER_MS);
+    kill(a->pid, SIGCONT);
+    cluster_settle("abc");
+    bulk_expect(b, VALUES, LEN);
+    load_finish(OUTAGE);
+    load_verify("bc");
+}
+
+/* ---- Addresses */
+
+/* Nodes a and b share a host, and so do c and d. */
+static void test_replicas_are_on_different_hosts(void) {
+    namespace_require();
+    if (shell("ip link set lo up && ip address show lo | grep -q ::1") != 0)
+        test_skip("this system has no IPv6");
+    cluster_create(1);
+    etcd_start();
+    b->flags = text("%s -host localhost", b->flags);
+    c->host = d->host = "127.0.0.2";
+    c->flags = d->flags = text("%s -host 127.0.0.2", c->flags);
+    e->flags = text("-etcd http://[::1]:%d -host ::1 -listen ::", etcd->port);
+    cluster_spawn("abcde");
+    cluster_settle("abcde");
+
+    assert_int_equal(status_chains_with(a, e), PARTITIONS);
+    assert_int_equal(status_chains_with(a, a) + status_chains_with(a, b),
+                     PARTITIONS);
+    assert_true(status_has(a, text("\"localhost:%d\"", b->port)));
+    assert_non_null(
+        strstr(replicas_of(a, "/key"), text("\"[::1]:%d\"", e->port)));
+    load_start("abcde");
+    load_finish(SEAMLESS);
+}
+
+int main(int argc, char **argv) {
+    static const struct test tests[] = {
+        TEST(test_isolated_node_serves_no_old_value),
+        TEST(test_link_drops_packets_in_one_direction),
+        TEST(test_link_resets_connections),
+        TEST(test_link_drops_large_packets),
+        TEST(test_join_over_100_mbit_goes_unnoticed),
+        TEST(test_half_refilled_nodes_do_not_evict_the_complete_one),
+        TEST(test_replicas_are_on_different_hosts),
+    };
+
+    /* The program starts itself again in the namespace, with an argument. */
+    setenv("PATH", text("%s:/usr/sbin:/sbin", getenv("PATH")), true);
+    has_namespace = argc > 1 && strcmp(argv[1], "--in-namespace") == 0;
+    if (!has_namespace && namespace_is_possible())
+        execlp("unshare", "unshare", "-rn", argv[0], "--in-namespace",
+               (char *)NULL);
+    return tests_run(tests, COUNT(tests));
+}
