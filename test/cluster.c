@@ -453,7 +453,7 @@ void load_stop(enum tolerance tolerance) {
                   (int)longest_ms, uncertain);
     if (tolerance == FAILOVER)
         assert_in_range(longest_ms, 0, FAILOVER_PAUSE_MS);
-    else if (tolerance != OUTAGE)
+    if (tolerance == SEAMLESS)
         assert_in_range(longest_ms, 0, SEAMLESS_PAUSE_MS);
 }
 

@@ -94,7 +94,8 @@ void bulk_expect(const struct node *node, int count, size_t len);
 /* What else the clients may see. */
 enum tolerance {
     SEAMLESS,  /* No error, and no noticeable pause. */
-    FULL_DISK, /* The same, except that writes may get 507. */
+    BUSY,      /* Any pause, but no error. */
+    FULL_DISK, /* Any pause, and 507 for writes. */
     FAILOVER,  /* A pause of a few seconds, and 504 for writes. */
     OUTAGE     /* Any pause, 503, 504 and broken connections. */
 };

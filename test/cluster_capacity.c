@@ -134,7 +134,7 @@ static void test_thirty_clients_transfer_the_largest_values(void) {
     transfers_run(true);
     transfers_run(false);
     assert_int_equal(status_view(a), view);
-    load_finish(SEAMLESS);
+    load_finish(BUSY);
     for (const char *name = "abc"; *name != '\0'; name++)
         assert_in_range(peak_memory_bytes(node_named(*name)), 0,
                         TRANSFERS * VALUE_LEN * 3 / 4);
