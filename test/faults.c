@@ -10,18 +10,18 @@
  *     hanging-sync, hanging-write, hanging-read   the call waits while it is on
  *     no-space     a write fails with ENOSPC, although the disk reports space
  *     fast-clock   the monotonic clock runs 30 times as fast
- *     past-clock   the time of day is an hour earlier
  *     future-clock the time of day is an hour later
  *
  * A call that has met a disk fault creates the file $FAULTS.NAME.met.
  */
 #define _GNU_SOURCE    /* For RTLD_NEXT. */
-#undef _FORTIFY_SOURCE /* It would define pread() in the header. */
+#undef _FORTIFY_SOURCE /* It would define functions in the headers. */
 
 #include <dlfcn.h>
 #include <errno.h>
 #include <fcntl.h>
 #include <limits.h>
+#include <poll.h>
 #include <stdbool.h>
 #include <stdint.h>
 #include <stdio.h>
@@ -81,20 +81,21 @@ int fdatasync(int fd) {
     return fsync(fd);
 }
 
-ssize_t pwrite(int fd, const void *data, size_t len, off_t offset) {
+/* A program that asks for 64-bit offsets calls these two under these names. */
+ssize_t pwrite64(int fd, const void *data, size_t len, off64_t offset) {
     if (disk_fails("slow-write", "hanging-write", "failing-write"))
         return -1;
     if (meets("no-space")) {
         errno = ENOSPC;
         return -1;
     }
-    return REAL(pwrite)(fd, data, len, offset);
+    return REAL(pwrite64)(fd, data, len, offset);
 }
 
-ssize_t pread(int fd, void *data, size_t len, off_t offset) {
+ssize_t pread64(int fd, void *data, size_t len, off64_t offset) {
     if (disk_fails("slow-read", "hanging-read", "failing-read"))
         return -1;
-    return REAL(pread)(fd, data, len, offset);
+    return REAL(pread64)(fd, data, len, offset);
 }
 
 /* Switch fast-clock on before the node starts, because the clock jumps. */
@@ -102,8 +103,6 @@ int clock_gettime(clockid_t id, struct timespec *now) {
     if (REAL(clock_gettime)(id, now) < 0)
         return -1;
     if (id == CLOCK_REALTIME) {
-        if (is_on("past-clock"))
-            now->tv_sec -= HOUR_SECONDS;
         if (is_on("future-clock"))
             now->tv_sec += HOUR_SECONDS;
     } else if (is_on("fast-clock")) {
@@ -121,4 +120,10 @@ time_t time(time_t *result) {
     if (result != NULL)
         *result = now.tv_sec;
     return now.tv_sec;
+}
+
+int poll(struct pollfd *fds, nfds_t count, int timeout_ms) {
+    if (timeout_ms > 0 && is_on("fast-clock"))
+        timeout_ms = timeout_ms / CLOCK_SPEED;
+    return REAL(poll)(fds, count, timeout_ms);
 }
