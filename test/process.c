@@ -1,0 +1,378 @@
+/*
+ * process.c - A node as a process: its command line, the environment that it
+ * is started in, and how it stops.
+ */
+#define _XOPEN_SOURCE 700 /* For pseudoterminals. */
+#include "harness.h"
+
+#include <fcntl.h>
+#include <sys/stat.h>
+#include <termios.h>
+#include <time.h>
+
+#define CURL "curl --noproxy '*' -fsSg -o /dev/null 2>>curl.log "
+
+/* ---- The command line */
+
+/* Run the program with these flags. It must exit with the code, and with one
+ * line on stderr that contains `reason`. Return that line. */
+static char *expect_exit(const char *flags, int code, const char *reason) {
+    int actual =
+        shell("exec \"$ESTORAJE\" -port %d -peerPort %d %s 2>error.log",
+              port_reserve(), port_reserve(), flags);
+    char *error = file_read("error.log", NULL);
+
+    EXPECT(actual == code, "%s: the exit code is %d", flags, actual);
+    EXPECT(is_one_line(error), "%s: the error is not one line", flags);
+    EXPECT(strstr(error, reason), "%s: the error lacks \"%s\"", flags, reason);
+    return error;
+}
+
+static void bad_command_line_is_named_and_changes_nothing(void) {
+    const char *const cases[][2] = {
+        {"-nope", "-nope"},
+        {"-nope=1", "-nope"},
+        {"---port=80", "port"},
+        {"stray", "stray"},
+        {"-port", "-port"},
+        {"-port=", "-port"},
+        {"-port 65536", "-port"},
+        {"-port -1", "-port"},
+        {"-port 80x", "-port"},
+        {"-peerPort 99999999999999999999", "-peerPort"},
+        {"-sync often", "-sync"},
+        {"-name 'a\"b'", "-name"},
+        {text("-name %s", repeated('n', 1000)), "-name"},
+        {"-host a/b", "-host"},
+        {"-etcd nonsense", "-etcd"},
+        {"-etcd http://127.0.0.1", "-etcd"},
+        {"-etcd http://127.0.0.1:1,http://127.0.0.1:x", "-etcd"},
+    };
+
+    for (size_t i = 0; i < COUNT(cases); i++) {
+        expect_exit(cases[i][0], 2, cases[i][1]);
+        EXPECT(access("data", F_OK) != 0, "%s created data", cases[i][0]);
+    }
+}
+
+static void etcd_with_tls_or_a_password_is_not_supported(void) {
+    const char *const flags[] = {"-etcd https://127.0.0.1:1",
+                                 "-etcd http://root:hunter2@127.0.0.1:1",
+                                 "-etcd=https://root:hunter2@127.0.0.1:1"};
+
+    for (size_t i = 0; i < COUNT(flags); i++)
+        assert_null(
+            strstr(expect_exit(flags[i], 2, "not supported"), "hunter"));
+}
+
+/* The other nodes could not connect to such an address. */
+static void wildcard_is_not_a_host(void) {
+    expect_exit("-etcd http://127.0.0.1:1 -host 0.0.0.0", 2, "-host");
+    expect_exit("-etcd http://127.0.0.1:1 -host ::", 2, "-host");
+}
+
+static void help_and_version_go_to_stdout(void) {
+    const char *const words[] = {"-etcd",     "-name",     "-host", "-listen",
+                                 "-peerPort", "-dataPath", "-port", "-sync",
+                                 "127.0.0.1", "8000",      "9000",  "always"};
+
+    assert_int_equal(shell("\"$ESTORAJE\" -help >help.log"), 0);
+    for (size_t i = 0; i < COUNT(words); i++)
+        EXPECT(strstr(file_read("help.log", NULL), words[i]), "-help lacks %s",
+               words[i]);
+    assert_int_equal(shell("\"$ESTORAJE\" -version >version.log"), 0);
+    assert_true(is_one_line(file_read("version.log", NULL)));
+    assert_int_not_equal(access("data", F_OK), 0);
+}
+
+/* A network namespace keeps the default port free. */
+static void program_runs_without_flags(void) {
+    if (shell("unshare -rn ip link set lo up 2>/dev/null") != 0)
+        test_skip("unshare and ip cannot create a network namespace");
+    assert_int_equal(
+        shell("unshare -rn sh -c 'ip link set lo up; export no_proxy=localhost;"
+              " \"$ESTORAJE\" 2>node.log &"
+              " until curl -fs localhost:8000/_ready; do sleep 0.05; done;"
+              " curl -s localhost:8000/_cluster_status' >curl.log"),
+        0);
+    assert_non_null(
+        strstr(file_read("curl.log", NULL), "\"name\":\"127.0.0.1:8000\""));
+    assert_int_equal(access("data/00.log", F_OK), 0);
+}
+
+static void host_may_be_a_name_or_differ_from_the_listen_address(void) {
+    const char *const cases[][2] = {
+        {"-host=localhost", "localhost"},
+        {"-host 192.0.2.1 -listen=127.0.0.1", "192.0.2.1"},
+    };
+    struct node *node = node_new("a");
+
+    for (size_t i = 0; i < COUNT(cases); i++) {
+        node->flags = cases[i][0];
+        node_start(node);
+        assert_non_null(strstr(http(node->port, "GET /_nodes/k", "", NULL).body,
+                               text("\"%s:%d\"", cases[i][1], node->port)));
+        node_kill(node);
+    }
+}
+
+static void host_may_be_an_ipv6_address(void) {
+    struct node *node = node_new("a");
+
+    if (shell("grep -qs '^0*1 ' /proc/net/if_inet6") != 0)
+        test_skip("this machine does not have the address ::1");
+    node->flags = "-host ::1";
+    node_spawn(node);
+    WAIT_UNTIL(node_logged(node, text("ready on [::1]:%d\n", node->port)));
+    assert_int_equal(shell(CURL "-d 1 'http://[::1]:%d/key'", node->port), 0);
+}
+
+/* A node has no authentication, so by default only its machine may reach it. */
+static void node_listens_only_on_its_host(void) {
+    int port = node_run("")->port;
+
+    assert_int_equal(shell(CURL "-m 1 127.0.0.1:%d", port), 0);
+    assert_int_not_equal(shell(CURL "-m 1 127.0.0.2:%d", port), 0);
+}
+
+static void port_or_directory_that_is_unusable_is_named(void) {
+    int port = node_run("")->port;
+
+    expect_exit(text("-port %d", port), 1, text("%d", port));
+    expect_exit(text("-etcd http://127.0.0.1:1 -peerPort %d", port), 1,
+                text("%d", port));
+    assert_int_equal(symlink("a", "in-use"), 0);
+    expect_exit("-dataPath in-use", 1, "in-use");
+    file_write("a-file", "", 0);
+    expect_exit("-dataPath a-file", 1, "a-file");
+    expect_exit("-dataPath a-file/data", 1, "a-file/data");
+    http_expect(port, "PUT /key", "", "1", 201);
+}
+
+/* ---- The environment */
+
+static void log_has_the_time_in_utc(void) {
+    struct node *node = node_new("a");
+    struct tm logged = {0};
+
+    node->prefix = "env TZ=EAST-9";
+    node_start(node);
+    WAIT_UNTIL(node_logged(node, text("ready on 127.0.0.1:%d\n", node->port)));
+    assert_non_null(
+        strptime(file_read("a.log", NULL), "%Y-%m-%dT%H:%M:%S", &logged));
+    assert_in_range(timegm(&logged), time(NULL) - 60, time(NULL));
+}
+
+/* The restart shows that no log line has ended up in a data file. */
+static void expect_node_to_work_with(const char *redirection) {
+    struct node *node = node_run(redirection);
+
+    http_expect(node->port, "PUT /key", "", "1", 201);
+    node_stop(node);
+    assert_int_equal(shell("grep -r 'ready on' a"), 1);
+    node_start(node);
+    http_expect(node->port, "GET /key", "", NULL, 200);
+}
+
+static void standard_descriptors_may_be_closed(void) {
+    expect_node_to_work_with("<&- >&- 2>&-");
+}
+
+static int pipe_open(void) {
+    assert_int_equal(mkfifo("pipe", 0600), 0);
+    return open("pipe", O_RDWR | O_NONBLOCK);
+}
+
+static void full_log_pipe_does_not_block_the_node(void) {
+    int stalled_reader = pipe_open();
+
+    while (write(stalled_reader, "x", 1) == 1)
+        continue;
+    expect_node_to_work_with("2>pipe");
+    close(stalled_reader);
+}
+
+/* This is what happens when somebody presses Ctrl-S. */
+static void stopped_terminal_does_not_block_the_node(void) {
+    int keyboard = posix_openpt(O_RDWR | O_NOCTTY);
+
+    if (keyboard < 0 || grantpt(keyboard) < 0 || unlockpt(keyboard) < 0)
+        test_skip("there are no pseudoterminals");
+    int terminal = open(ptsname(keyboard), O_RDWR | O_NOCTTY);
+    assert_int_equal(tcflow(terminal, TCOOFF), 0);
+    expect_node_to_work_with(text("2>%s", ptsname(keyboard)));
+    close(terminal);
+    close(keyboard);
+}
+
+static void log_reader_may_exit(void) {
+    int reader = pipe_open();
+    struct node *node = node_run("2>pipe");
+
+    close(reader);
+    node_stop(node);
+}
+
+static void node_under_nohup_ignores_sighup(void) {
+    struct node *node = node_new("a");
+
+    node->prefix = "nohup";
+    node_start(node);
+    kill(node->pid, SIGHUP);
+    assert_false(http_has_input(http_connect(node->port), 500));
+    http_expect(node->port, "GET /_ready", "", NULL, 200);
+}
+
+/* A second node stands in for etcd. It stores each POST as a key, which shows
+ * that the request has arrived, and its response makes no sense to the first. */
+static void proxy_variables_are_ignored(void) {
+    int port = node_run("")->port;
+    struct node *node = node_new("b");
+
+    node->prefix =
+        "env -u no_proxy -u NO_PROXY http_proxy=http://127.0.0.1:1"
+        " HTTP_PROXY=http://127.0.0.1:1 all_proxy=http://127.0.0.1:1";
+    node->flags = text("-etcd http://127.0.0.1:%d", port);
+    node_spawn(node);
+    WAIT_UNTIL(strstr(http(port, "GET /?list", "", NULL).body, "v3/kv/"));
+}
+
+/* The clients beyond the limit must wait, and must not take the descriptors
+ * that the node needs for its files. */
+static void low_file_limit_only_delays_clients(void) {
+    struct node *node = node_new("a");
+    FILE *clients[300];
+
+    node->prefix = "sh -c 'ulimit -n 256 && exec \"$@\"' sh";
+    node_start(node);
+    for (size_t i = 0; i < COUNT(clients); i++) {
+        clients[i] = http_connect(node->port);
+        assert_true(http_send(clients[i], text("PUT /%zu", i), "", "1", 1));
+    }
+    for (size_t i = 0; i < COUNT(clients); i++) {
+        assert_int_equal(http_receive(clients[i], false).status, 201);
+        fclose(clients[i]);
+    }
+}
+
+/* By default, SIGXFSZ would end the process without a word. */
+static void file_size_limit_is_a_disk_error_like_any_other(void) {
+    struct node *node = node_new("a");
+
+    node->prefix = "sh -c 'ulimit -f 1000 && exec \"$@\"' sh";
+    node_start(node);
+    int status = http_status(node->port, "PUT /key", repeated('v', 2 * MIB));
+    if (status == 507)
+        return;
+    assert_int_equal(node_wait(node), 1);
+    assert_int_equal(node_logged(node, strerror(EFBIG)), 1);
+}
+
+/* ---- Starting and stopping */
+
+/* A load balancer would pass a 503 on to its client. */
+static void starting_node_holds_requests_until_it_can_serve(void) {
+    struct node *node = node_run("");
+
+    http_expect(node->port, "PUT /key", "", "1", 201);
+    node_kill(node);
+    node->can_have_faults = true;
+    node_fault(node, "hanging-sync", true);
+    node_spawn(node);
+    WAIT_UNTIL(http_status(node->port, "GET /_health", NULL) == 200);
+    http_expect(node->port, "GET /_ready", "", NULL, 503);
+
+    FILE *early = http_connect(node->port);
+    http_send(early, "GET /key", "", NULL, 0);
+    assert_false(http_has_input(early, 300));
+    node_fault(node, "hanging-sync", false);
+    assert_string_equal(http_receive(early, false).body, "1");
+}
+
+static void node_without_its_etcd_says_so_and_can_be_stopped(void) {
+    struct node *node = node_new("a");
+
+    node->flags = text("-etcd http://127.0.0.1:%d", port_reserve());
+    node_spawn(node);
+    WAIT_UNTIL(node_logged(node, "etcd is unavailable"));
+    http_expect(node->port, "GET /_health", "", NULL, 200);
+    http_expect(node->port, "GET /_ready", "", NULL, 503);
+    http_expect(node->port, "GET /key", "", NULL, 503);
+    http_expect(node->port, "PUT /key", "", "1", 503);
+    node_stop(node);
+}
+
+/* Send the first half of a request that stores "first,second". */
+static FILE *upload_start(int port) {
+    FILE *connection = http_connect(port);
+
+    http_send(connection, "PUT /upload", "Content-Length: 12\r\n", NULL, 0);
+    http_write(connection, "first,", 6);
+
+    /* The node reads from older connections before it answers this one. */
+    http_expect(port, "GET /_health", "", NULL, 200);
+    return connection;
+}
+
+static void stopping_node_answers_the_requests_that_it_has(void) {
+    const int signals[] = {SIGTERM, SIGINT};
+    struct node *node = node_run("");
+
+    for (size_t i = 0; i < COUNT(signals); i++) {
+        FILE *waiter = http_connect(node->port);
+        http_send(waiter, "GET /absent?wait=60", "", NULL, 0);
+        FILE *upload = upload_start(node->port);
+
+        kill(node->pid, signals[i]);
+        WAIT_UNTIL(node_logged(node, "stopping"));
+        assert_int_not_equal(http_status(node->port, "GET /_ready", NULL), 200);
+        assert_int_equal(http_receive(waiter, false).status, 404);
+        http_write(upload, "second", 6);
+        assert_int_equal(http_receive(upload, false).status, 201);
+        assert_int_equal(node_wait(node), 0);
+        assert_int_equal(node_logged(node, "stopped"), 1);
+
+        node_start(node);
+        assert_string_equal(http(node->port, "GET /upload", "", NULL).body,
+                            "first,second");
+        http_expect(node->port, "DELETE /upload", "", NULL, 204);
+    }
+}
+
+static void stalled_client_cannot_keep_a_node_from_stopping(void) {
+    struct node *node = node_run("");
+
+    upload_start(node->port);
+    int64_t signalled_at = now_ms();
+    node_stop(node);
+    assert_in_range(now_ms() - signalled_at, 0, 10000);
+}
+
+int main(void) {
+    const struct test tests[] = {
+        TEST(bad_command_line_is_named_and_changes_nothing),
+        TEST(etcd_with_tls_or_a_password_is_not_supported),
+        TEST(wildcard_is_not_a_host),
+        TEST(help_and_version_go_to_stdout),
+        TEST(program_runs_without_flags),
+        TEST(host_may_be_a_name_or_differ_from_the_listen_address),
+        TEST(host_may_be_an_ipv6_address),
+        TEST(node_listens_only_on_its_host),
+        TEST(port_or_directory_that_is_unusable_is_named),
+        TEST(log_has_the_time_in_utc),
+        TEST(standard_descriptors_may_be_closed),
+        TEST(full_log_pipe_does_not_block_the_node),
+        TEST(stopped_terminal_does_not_block_the_node),
+        TEST(log_reader_may_exit),
+        TEST(node_under_nohup_ignores_sighup),
+        TEST(proxy_variables_are_ignored),
+        TEST(low_file_limit_only_delays_clients),
+        TEST(file_size_limit_is_a_disk_error_like_any_other),
+        TEST(starting_node_holds_requests_until_it_can_serve),
+        TEST(node_without_its_etcd_says_so_and_can_be_stopped),
+        TEST(stopping_node_answers_the_requests_that_it_has),
+        TEST(stalled_client_cannot_keep_a_node_from_stopping),
+    };
+
+    return tests_run(tests, COUNT(tests));
+}

@@ -1,0 +1,520 @@
+/*
+ * storage.c - Crashes, corruption, compaction, and disks that fill up or fail.
+ *
+ * A node may refuse to work, but it must never give a wrong value, or a 404 for
+ * a key that it has stored. The tests know the names of the files, but nothing
+ * about their format: they find a key's log by searching for its value.
+ */
+#include "harness.h"
+
+#include <limits.h>
+#include <sys/stat.h>
+
+#include "../ring.h"
+
+static char *log_path(int partition) {
+    return text("a/%02d.log", partition);
+}
+
+static size_t file_size(const char *path) {
+    struct stat info;
+
+    return stat(path, &info) == 0 ? (size_t)info.st_size : 0;
+}
+
+static size_t logs_size(void) {
+    size_t total = 0;
+
+    for (int i = 0; i < PARTITIONS; i++)
+        total += file_size(log_path(i));
+    return total;
+}
+
+/* Return the path of the log that contains a text. */
+static char *log_containing(const char *value) {
+    assert_int_equal(shell("grep -l %s a/*.log >found", value), 0);
+    return strtok(file_read("found", NULL), "\n");
+}
+
+static void file_flip_bit(const char *path, size_t offset) {
+    size_t len;
+    unsigned char *bytes = (unsigned char *)file_read(path, &len);
+
+    bytes[offset] ^= (unsigned char)(1 << offset % CHAR_BIT);
+    file_write(path, bytes, len);
+    free(bytes);
+}
+
+static void directory_copy(const char *from, const char *to) {
+    assert_int_equal(shell("rm -rf %s && cp -R %s %s", to, from, to), 0);
+}
+
+static void expect_stored(const struct node *node, const char *key,
+                          const char *value) {
+    char *line = text("GET /%s", key);
+    struct response response = http_expect(node->port, line, "", NULL, 200);
+
+    EXPECT(strcmp(response.body, value) == 0, "%s got \"%.50s\"", line,
+           response.body);
+    response_free(response);
+}
+
+static void expect_many(const struct node *node, const char *line,
+                        const char *body, int count, int status) {
+    assert_int_equal(http_many(node->port, line, "", body, count, status),
+                     count);
+}
+
+/* Return a running node in which "key" was "old-value" and is "new-value". */
+static struct node *node_with_a_key(void) {
+    struct node *node = node_run("");
+
+    http_expect(node->port, "PUT /key", "", "old-value", 201);
+    http_expect(node->port, "PUT /key", "", "new-value", 204);
+    return node;
+}
+
+/* ---- Recovery */
+
+static void restart_keeps_etag_type_and_deletes(void) {
+    struct node *node = node_with_a_key();
+
+    http_expect(node->port, "PUT /typed", "Content-Type: a/b\r\n", "1", 201);
+    http_expect(node->port, "DELETE /key", "", NULL, 204);
+    struct response before = http(node->port, "GET /typed", "", NULL);
+    node_kill(node);
+    node_start(node);
+
+    struct response after = http(node->port, "GET /typed", "", NULL);
+    assert_string_equal(response_header(after, "Content-Type"), "a/b");
+    assert_string_equal(response_header(after, "ETag"),
+                        response_header(before, "ETag"));
+    http_expect(node->port, "GET /key", "", NULL, 404);
+}
+
+/* A power failure leaves the log as it was before a write, then a part of the
+ * new record, and then perhaps bytes that were never written. */
+static void torn_write_is_discarded(void) {
+    const struct {
+        size_t percent_kept, filler_bytes;
+        int filler;
+    } tears[] = {{0, 100, 0}, {10, 0, 0},       {40, 100, 0xff},
+                 {80, 0, 0},  {99, 4096, 0xa5}, {99, 0, 0}};
+    struct node *node = node_with_a_key();
+    const char *path = log_containing("new-value");
+    size_t start = file_size(path);
+    size_t end;
+
+    directory_copy("a", "before");
+    http_expect(node->port, "PUT /key", "", "torn-value", 204);
+    const char *record = file_read(path, &end) + start;
+
+    for (size_t i = 0; i < COUNT(tears); i++) {
+        node_kill(node);
+        directory_copy("before", "a");
+        FILE *log = fopen(path, "a");
+        fwrite(record, 1, (end - start) * tears[i].percent_kept / 100, log);
+        for (size_t j = 0; j < tears[i].filler_bytes; j++)
+            fputc(tears[i].filler, log);
+        fclose(log);
+
+        node_start(node);
+        expect_stored(node, "key", "new-value");
+        http_expect(node->port, "PUT /key", "", "later-value", 204);
+        node_kill(node);
+        node_start(node);
+        expect_stored(node, "key", "later-value");
+    }
+}
+
+/* Each round kills the node while eight writes are in flight. The values are
+ * large enough that compactions are under way too. */
+static void acknowledged_writes_survive_kill(void) {
+    enum { WRITERS = 8, VALUE_BYTES = 200000 };
+    static char value[VALUE_BYTES];
+    struct node *node = node_run("");
+    int number = 0;
+
+    for (int round = 0; round < 4; round++) {
+        FILE *writers[WRITERS];
+
+        for (int i = 0; i < WRITERS; i++)
+            writers[i] = http_connect(node->port);
+        for (int left = 20 + round; left >= 0; left--) {
+            snprintf(value, sizeof value, "%d", ++number);
+            for (int i = 0; i < WRITERS; i++)
+                http_send(writers[i], text("PUT /%d", i), "", value,
+                          sizeof value);
+            for (int i = 0; i < WRITERS && left > 0; i++)
+                assert_in_range(http_receive(writers[i], false).status, 201,
+                                204);
+        }
+        node_kill(node);
+        node_start(node);
+        for (int i = 0; i < WRITERS; i++) {
+            struct response read =
+                http(node->port, text("GET /%d", i), "", NULL);
+            assert_int_equal(read.len, VALUE_BYTES);
+            assert_in_range(atoi(read.body), number - 1, number);
+            fclose(writers[i]);
+        }
+    }
+}
+
+/* ---- Corruption */
+
+/* Start the node, and return whether it becomes ready. Otherwise it has exited
+ * with code 1, or it runs and asks the operator about lost data. */
+static bool node_try_start(struct node *node) {
+    node_spawn(node);
+    WAIT_UNTIL(!process_is_running(node->pid) ||
+               node_logged(node, "ready on") ||
+               node_logged(node, "accept-loss"));
+    return node_logged(node, "ready on") > 0;
+}
+
+/* The node must exit with one line that contains `name`, and keep its logs. */
+static void expect_refusal(struct node *node, const char *name) {
+    directory_copy("a", "refused");
+    EXPECT(!node_try_start(node), "the node has accepted %s", name);
+    assert_int_equal(node_wait(node), 1);
+    assert_true(is_one_line(file_read("a.log", NULL)));
+    assert_int_equal(node_logged(node, name), 1);
+    assert_int_equal(shell("diff -r -x view -x lock a refused"), 0);
+}
+
+static void no_flipped_bit_gives_a_wrong_value(void) {
+    struct node *node = node_with_a_key();
+    const char *path = log_containing("new-value");
+    size_t len;
+
+    node_stop(node);
+    const char *intact = file_read(path, &len);
+    for (size_t offset = 0; offset < len; offset++) {
+        file_write(path, intact, len);
+        file_flip_bit(path, offset);
+        EXPECT(!node_try_start(node), "byte %zu is not checked", offset);
+        assert_int_equal(node_wait(node), 1);
+        assert_int_equal(node_logged(node, path), 1);
+    }
+    file_write(path, intact, len);
+    node_start(node);
+    expect_stored(node, "key", "new-value");
+}
+
+static void corrupt_record_ends_a_node_until_the_loss_is_accepted(void) {
+    struct node *node = node_with_a_key();
+    const char *path = log_containing("new-value");
+
+    node_stop(node);
+    size_t last_byte = file_size(path) - 1;
+    node_start(node);
+    file_flip_bit(path, last_byte);
+    int status = http_status(node->port, "GET /key", NULL);
+    EXPECT(status == 0 || status >= 500, "the status is %d", status);
+    assert_int_equal(node_wait(node), 1);
+    assert_int_equal(node_logged(node, text("%s is corrupt", path)), 1);
+
+    expect_refusal(node, "accept-loss");
+    file_write("a/accept-loss", "", 0);
+    node_start(node);
+    expect_stored(node, "key", "old-value");
+
+    /* The permission must not apply to a later loss. */
+    WAIT_UNTIL(access("a/accept-loss", F_OK) != 0);
+    node_kill(node);
+    node_start(node);
+}
+
+static void lost_log_is_never_taken_for_an_empty_one(void) {
+    const char *const losses[] = {"rm", ": >", "truncate -s -20"};
+    struct node *node = node_with_a_key();
+    const char *path = log_containing("new-value");
+
+    expect_many(node, "PUT /other", "1", 100, 201);
+    node_stop(node);
+    directory_copy("a", "intact");
+    for (size_t i = 0; i < COUNT(losses); i++) {
+        directory_copy("intact", "a");
+        assert_int_equal(shell("%s %s", losses[i], path), 0);
+        EXPECT(!node_try_start(node), "ready after %s %s", losses[i], path);
+        int status = http_status(node->port, "GET /_ready", NULL);
+        assert_int_not_equal(status, 200);
+
+        /* A second start must not take the loss for granted either. */
+        kill(node->pid, SIGTERM);
+        node_wait(node);
+        assert_false(node_try_start(node));
+        kill(node->pid, SIGTERM);
+        node_wait(node);
+
+        file_write("a/accept-loss", "", 0);
+        node_start(node);
+        assert_in_range(http_many(node->port, "GET /other", "", NULL, 100, 200),
+                        80, 100);
+        assert_in_range(http_status(node->port, "PUT /key", "1"), 201, 204);
+        node_kill(node);
+    }
+}
+
+static void loss_can_be_accepted_after_the_start(void) {
+    struct node *node = node_with_a_key();
+
+    node_stop(node);
+    assert_int_equal(unlink(log_containing("new-value")), 0);
+    assert_false(node_try_start(node));
+    http_expect(node->port, "GET /_ready", "", NULL, 503);
+    file_write("a/accept-loss", "", 0);
+    WAIT_UNTIL(http_status(node->port, "GET /_ready", NULL) == 200);
+    http_expect(node->port, "GET /key", "", NULL, 404);
+}
+
+static void files_that_do_not_belong_are_refused(void) {
+    struct node *node = node_with_a_key();
+    struct node *other = node_new("b");
+    const char *path = log_containing("new-value");
+    const char *sibling = log_path(strcmp(path, log_path(0)) == 0 ? 1 : 0);
+
+    node_start(other);
+    node_kill(other);
+    node_stop(node);
+    directory_copy("a", "intact");
+    shell("cp b/%s %s", path + strlen("a/"), path);
+    expect_refusal(node, path);
+
+    directory_copy("intact", "a");
+    shell("cp %s %s", path, sibling);
+    expect_refusal(node, sibling);
+
+    directory_copy("intact", "a");
+    file_flip_bit("a/view", file_size("a/view") / 2);
+    expect_refusal(node, "a/view");
+    unlink("a/view");
+    expect_refusal(node, "a/view");
+}
+
+static void directory_of_an_earlier_format_is_refused(void) {
+    struct node *node = node_new("a");
+
+    shell("mkdir a && echo 'estoraje 4' >a/view && echo records >a/000.log");
+    expect_refusal(node, "format");
+    assert_int_equal(shell("diff -r a refused"), 0);
+}
+
+/* ---- Compaction */
+
+static void overwritten_and_deleted_values_give_their_space_back(void) {
+    struct node *node = node_run("");
+    char *value = repeated('v', MIB);
+
+    expect_many(node, "PUT /gone", "1", 300, 201);
+    expect_many(node, "DELETE /gone", NULL, 300, 204);
+    assert_int_equal(
+        http_many(node->port, "PUT /kept", "TTL: 3099\r\n", "1", 300, 201),
+        300);
+    for (int i = 0; i < 30; i++) {
+        value[0] = (char)('A' + i);
+        assert_in_range(http_status(node->port, "PUT /key", value), 201, 204);
+    }
+    WAIT_UNTIL(logs_size() < 8 * MIB);
+
+    for (int start = 0; start < 2; start++) {
+        expect_stored(node, "key", value);
+        expect_many(node, "GET /gone", NULL, 300, 404);
+        for (int i = 0; i < 300; i++)
+            assert_non_null(
+                strstr(http(node->port, text("GET /kept%d", i), "", NULL).head,
+                       "TTL: 30"));
+        node_kill(node);
+        node_start(node);
+    }
+    http_expect(node->port, "PUT /key", "", repeated('v', 10 * MIB), 204);
+    http_expect(node->port, "DELETE /key", "", NULL, 204);
+    WAIT_UNTIL(logs_size() < MIB);
+}
+
+/* ---- A full disk */
+
+/* Return a running node whose directory is on a small tmpfs. The tmpfs belongs
+ * to another process's mount namespace, which /proc lets us reach. */
+static struct node *node_on_small_disk(int megabytes) {
+    if (shell("mkdir disk && unshare -rm mount -t tmpfs none disk") != 0)
+        test_skip("unshare cannot mount a tmpfs");
+    pid_t owner = process_start("exec unshare -rm sh -c 'mount -t tmpfs -o "
+                                "size=%dm none disk && touch mounted &&"
+                                " exec sleep 600'",
+                                megabytes);
+    WAIT_UNTIL(access("mounted", F_OK) == 0);
+    assert_int_equal(symlink(text("/proc/%d/cwd/disk", (int)owner), "a"), 0);
+    return node_run("-sync second");
+}
+
+/* Write until the disk is full. Return how many keys, from number 0 on, have
+ * certainly been stored. */
+static int disk_fill(const struct node *node, const char *key,
+                     const char *headers, const char *value) {
+    const char *line = text("PUT /%s", key);
+    int stored = http_many(node->port, line, headers, value, INT_MAX, 201);
+
+    http_expect(node->port, "PUT /more", "", repeated('v', 8 * MIB), 507);
+    assert_true(stored >= HTTP_BATCH);
+    return stored - stored % HTTP_BATCH;
+}
+
+/* Expect that a third of the disk can be filled again. */
+static void expect_space(const struct node *node, int megabytes) {
+    const char *value = repeated('v', MIB / 16);
+
+    for (int i = 0; i < 16 * megabytes / 3; i++)
+        WAIT_UNTIL(http_status(node->port, text("PUT /new%d", i), value) ==
+                   201);
+}
+
+/* With such keys, the tombstones need two thirds as much space as the values. */
+static void deletes_work_on_a_disk_that_is_full_of_long_keys(void) {
+    struct node *node = node_on_small_disk(48);
+    const char *key = repeated('k', 195);
+    int count = disk_fill(node, key, "", repeated('v', 100));
+
+    expect_many(node, text("DELETE /%s", key), NULL, count, 204);
+    expect_space(node, 48);
+}
+
+static void full_disk_serves_reads_and_survives_a_crash(void) {
+    struct node *node = node_on_small_disk(24);
+    int count = disk_fill(node, "key", "", repeated('v', 10000));
+
+    node_kill(node);
+    node_start(node);
+    http_expect(node->port, "GET /more", "", NULL, 404);
+    expect_many(node, "GET /key", NULL, count, 200);
+    expect_many(node, "DELETE /key", NULL, count, 204);
+    expect_space(node, 24);
+}
+
+static void expiry_empties_a_full_disk(void) {
+    struct node *node = node_on_small_disk(24);
+
+    disk_fill(node, "key", "TTL: 3000\r\n", repeated('v', 10000));
+    node_kill(node);
+    node->can_have_faults = true;
+    node_fault(node, "future-clock", true);
+    node_start(node);
+    expect_space(node, 24);
+}
+
+static void disk_that_another_program_fills_recovers(void) {
+    struct node *node = node_on_small_disk(24);
+
+    http_expect(node->port, "PUT /key", "", "1", 201);
+    shell("cat /dev/zero >a/other 2>/dev/null");
+    http_expect(node->port, "PUT /key", "", repeated('v', 10000), 507);
+    expect_stored(node, "key", "1");
+    unlink("a/other");
+    expect_space(node, 24);
+}
+
+/* ---- A faulty disk */
+
+/* Return a running node in which "key" is "1", and then switch a fault on. */
+static struct node *node_with_fault(const char *fault, const char *flags) {
+    struct node *node = node_new("a");
+
+    node->can_have_faults = true;
+    node->flags = flags;
+    node_start(node);
+    http_expect(node->port, "PUT /key", "", "1", 201);
+    node_stop(node);
+    node_start(node);
+
+    /* Let the node finish the writes that belong to its start. */
+    sleep_ms(300);
+    node_fault(node, fault, true);
+    return node;
+}
+
+static void expect_fault_to_end_the_node(const char *fault, const char *line) {
+    struct node *node = node_with_fault(fault, "");
+    int status = http_status(node->port, line, "2");
+
+    EXPECT(status == 0 || status >= 500, "the status is %d", status);
+    assert_int_equal(node_wait(node), 1);
+    assert_int_equal(node_logged(node, strerror(EIO)), 1);
+    assert_int_equal(node_logged(node, " a/"), 1);
+    node_fault(node, fault, false);
+    node_start(node);
+    http_expect(node->port, "GET /key", "", NULL, 200);
+}
+
+static void failed_write_ends_the_node(void) {
+    expect_fault_to_end_the_node("failing-write", "PUT /key");
+}
+
+static void failed_sync_ends_the_node(void) {
+    expect_fault_to_end_the_node("failing-sync", "PUT /key");
+}
+
+static void failed_read_ends_the_node(void) {
+    expect_fault_to_end_the_node("failing-read", "GET /key");
+}
+
+/* Under a quota, a write fails although the disk reports free space. */
+static void quota_gives_507_until_it_is_raised(void) {
+    struct node *node = node_with_fault("no-space", "");
+
+    http_expect(node->port, "PUT /key", "", "2", 507);
+    expect_stored(node, "key", "1");
+    node_fault(node, "no-space", false);
+    WAIT_UNTIL(http_status(node->port, "PUT /key", "3") == 204);
+}
+
+/* A power failure could still take the new value back, so nobody may see it. */
+static void write_is_invisible_until_it_is_synced(void) {
+    struct node *node = node_with_fault("hanging-sync", "");
+    FILE *writer = http_connect(node->port);
+    FILE *reader = http_connect(node->port);
+
+    http_send(writer, "PUT /key", "", "2", 1);
+    WAIT_UNTIL(access("a.hanging-sync.met", F_OK) == 0);
+    http_send(reader, "GET /key", "", NULL, 0);
+    assert_false(http_has_input(writer, 300));
+    if (http_has_input(reader, 0))
+        assert_string_equal(http_receive(reader, false).body, "1");
+    http_expect(node->port, "GET /_health", "", NULL, 200);
+    node_fault(node, "hanging-sync", false);
+    assert_int_equal(http_receive(writer, false).status, 204);
+}
+
+static void sync_second_acknowledges_first_and_syncs_later(void) {
+    struct node *node = node_with_fault("hanging-sync", "-sync second");
+
+    http_expect(node->port, "PUT /key", "", "2", 204);
+    WAIT_UNTIL(access("a.hanging-sync.met", F_OK) == 0);
+}
+
+int main(void) {
+    const struct test tests[] = {
+        TEST(restart_keeps_etag_type_and_deletes),
+        TEST(torn_write_is_discarded),
+        TEST(acknowledged_writes_survive_kill),
+        TEST(no_flipped_bit_gives_a_wrong_value),
+        TEST(corrupt_record_ends_a_node_until_the_loss_is_accepted),
+        TEST(lost_log_is_never_taken_for_an_empty_one),
+        TEST(loss_can_be_accepted_after_the_start),
+        TEST(files_that_do_not_belong_are_refused),
+        TEST(directory_of_an_earlier_format_is_refused),
+        TEST(overwritten_and_deleted_values_give_their_space_back),
+        TEST(deletes_work_on_a_disk_that_is_full_of_long_keys),
+        TEST(full_disk_serves_reads_and_survives_a_crash),
+        TEST(expiry_empties_a_full_disk),
+        TEST(disk_that_another_program_fills_recovers),
+        TEST(failed_write_ends_the_node),
+        TEST(failed_sync_ends_the_node),
+        TEST(failed_read_ends_the_node),
+        TEST(quota_gives_507_until_it_is_raised),
+        TEST(write_is_invisible_until_it_is_synced),
+        TEST(sync_second_acknowledges_first_and_syncs_later),
+    };
+
+    return tests_run(tests, COUNT(tests));
+}
