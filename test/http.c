@@ -152,7 +152,6 @@ static void ambiguous_lengths_are_rejected(void) {
         PUT LENGTH("1 1") "\r\n1",
         PUT LENGTH("1,") "\r\n1",
         PUT LENGTH("1, 1") "\r\n1",
-        PUT LENGTH("18446744073709551617") "\r\n1", /* 2^64 + 1 */
         PUT LENGTH("1") LENGTH("1") "\r\n1",
         PUT LENGTH("1") LENGTH("2") "\r\n12",
         PUT LENGTH("11") CODING("chunked") CHUNKED_BODY,
@@ -177,8 +176,6 @@ static void malformed_chunks_are_rejected(void) {
         CHUNKED_PUT "+1\r\n1\r\n" LAST_CHUNK,
         CHUNKED_PUT "-1\r\n1\r\n" LAST_CHUNK,
         CHUNKED_PUT "1g\r\n1\r\n" LAST_CHUNK,
-        CHUNKED_PUT "10000000000000001\r\n1\r\n" LAST_CHUNK,
-        CHUNKED_PUT CHUNK "ffffffffffffffff\r\n" LAST_CHUNK,
         CHUNKED_PUT "1\n1\r\n" LAST_CHUNK,
         CHUNKED_PUT "1\r1\r\n" LAST_CHUNK,
         CHUNKED_PUT "1;a\nb\r\n1\r\n" LAST_CHUNK,
@@ -215,8 +212,11 @@ static void unknown_methods_and_codings_are_rejected(void) {
 static void lengths_over_16_mib_are_rejected(void) {
     const char *const requests[] = {
         PUT LENGTH("16777217") "\r\n1",
-        PUT LENGTH("4294967297") "\r\n1", /* 2^32 + 1 */
+        PUT LENGTH("4294967297") "\r\n1",           /* 2^32 + 1 */
+        PUT LENGTH("18446744073709551617") "\r\n1", /* 2^64 + 1 */
         CHUNKED_PUT "1000001\r\n1",
+        CHUNKED_PUT "10000000000000001\r\n1\r\n" LAST_CHUNK,
+        CHUNKED_PUT CHUNK "ffffffffffffffff\r\n" LAST_CHUNK,
         CHUNKED_PUT CHUNK "1000000\r\n1",
     };
 

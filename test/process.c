@@ -163,19 +163,21 @@ static void log_has_the_time_in_utc(void) {
     assert_in_range(timegm(&logged), time(NULL) - 60, time(NULL));
 }
 
-/* The restart shows that no log line has ended up in a data file. */
-static void expect_node_to_work_with(const char *redirection) {
+static struct node *expect_node_to_work_with(const char *redirection) {
     struct node *node = node_run(redirection);
 
     http_expect(node->port, "PUT /key", "", "1", 201);
     node_stop(node);
-    assert_int_equal(shell("grep -r 'ready on' a"), 1);
     node_start(node);
     http_expect(node->port, "GET /key", "", NULL, 200);
+    return node;
 }
 
+/* If a file or a socket became stderr, the log lines would end up in it. */
 static void standard_descriptors_may_be_closed(void) {
-    expect_node_to_work_with("<&- >&- 2>&-");
+    struct node *node = expect_node_to_work_with("<&- >&- 2>&-");
+
+    assert_int_equal(shell("test -c /proc/%d/fd/2", (int)node->pid), 0);
 }
 
 static int pipe_open(void) {
@@ -327,6 +329,7 @@ static void stopping_node_answers_the_requests_that_it_has(void) {
         WAIT_UNTIL(node_logged(node, "stopping"));
         assert_int_not_equal(http_status(node->port, "GET /_ready", NULL), 200);
         assert_int_equal(http_receive(waiter, false).status, 404);
+        assert_false(http_has_input(upload, 600));
         http_write(upload, "second", 6);
         assert_int_equal(http_receive(upload, false).status, 201);
         assert_int_equal(node_wait(node), 0);

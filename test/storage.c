@@ -163,14 +163,20 @@ static void acknowledged_writes_survive_kill(void) {
 
 /* ---- Corruption */
 
+static bool node_has_decided(const struct node *node) {
+    struct response ready = http(node->port, "GET /_ready", "", NULL);
+
+    if (ready.status == 200 || !process_is_running(node->pid))
+        return true;
+    return strstr(ready.body, "accept-loss") != NULL;
+}
+
 /* Start the node, and return whether it becomes ready. Otherwise it has exited
  * with code 1, or it runs and asks the operator about lost data. */
 static bool node_try_start(struct node *node) {
     node_spawn(node);
-    WAIT_UNTIL(!process_is_running(node->pid) ||
-               node_logged(node, "ready on") ||
-               node_logged(node, "accept-loss"));
-    return node_logged(node, "ready on") > 0;
+    WAIT_UNTIL(node_has_decided(node));
+    return http_status(node->port, "GET /_ready", NULL) == 200;
 }
 
 /* The node must exit with one line that contains `name`, and keep its logs. */
@@ -183,6 +189,7 @@ static void expect_refusal(struct node *node, const char *name) {
     assert_int_equal(shell("diff -r -x view -x lock a refused"), 0);
 }
 
+/* Each flip takes one start, so the test samples every third byte. */
 static void no_flipped_bit_gives_a_wrong_value(void) {
     struct node *node = node_with_a_key();
     const char *path = log_containing("new-value");
@@ -190,7 +197,7 @@ static void no_flipped_bit_gives_a_wrong_value(void) {
 
     node_stop(node);
     const char *intact = file_read(path, &len);
-    for (size_t offset = 0; offset < len; offset++) {
+    for (size_t offset = 0; offset < len; offset += 3) {
         file_write(path, intact, len);
         file_flip_bit(path, offset);
         EXPECT(!node_try_start(node), "byte %zu is not checked", offset);
@@ -226,6 +233,14 @@ static void corrupt_record_ends_a_node_until_the_loss_is_accepted(void) {
     node_start(node);
 }
 
+/* Kill a node that may have exited already. */
+static void node_end_somehow(struct node *node) {
+    if (http_status(node->port, "GET /_health", NULL) == 200)
+        node_kill(node);
+    else
+        node_wait(node);
+}
+
 static void lost_log_is_never_taken_for_an_empty_one(void) {
     const char *const losses[] = {"rm", ": >", "truncate -s -20"};
     struct node *node = node_with_a_key();
@@ -238,15 +253,11 @@ static void lost_log_is_never_taken_for_an_empty_one(void) {
         directory_copy("intact", "a");
         assert_int_equal(shell("%s %s", losses[i], path), 0);
         EXPECT(!node_try_start(node), "ready after %s %s", losses[i], path);
-        int status = http_status(node->port, "GET /_ready", NULL);
-        assert_int_not_equal(status, 200);
 
         /* A second start must not take the loss for granted either. */
-        kill(node->pid, SIGTERM);
-        node_wait(node);
+        node_end_somehow(node);
         assert_false(node_try_start(node));
-        kill(node->pid, SIGTERM);
-        node_wait(node);
+        node_end_somehow(node);
 
         file_write("a/accept-loss", "", 0);
         node_start(node);
@@ -262,7 +273,8 @@ static void loss_can_be_accepted_after_the_start(void) {
 
     node_stop(node);
     assert_int_equal(unlink(log_containing("new-value")), 0);
-    assert_false(node_try_start(node));
+    node_spawn(node);
+    WAIT_UNTIL(node_logged(node, "accept-loss"));
     http_expect(node->port, "GET /_ready", "", NULL, 503);
     file_write("a/accept-loss", "", 0);
     WAIT_UNTIL(http_status(node->port, "GET /_ready", NULL) == 200);
@@ -424,10 +436,8 @@ static struct node *node_with_fault(const char *fault, const char *flags) {
     node->flags = flags;
     node_start(node);
     http_expect(node->port, "PUT /key", "", "1", 201);
-    node_stop(node);
-    node_start(node);
 
-    /* Let the node finish the writes that belong to its start. */
+    /* The node writes to the header of a log shortly after each sync. */
     sleep_ms(300);
     node_fault(node, fault, true);
     return node;

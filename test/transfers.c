@@ -136,16 +136,16 @@ static void thirty_clients_transfer_16_mib_each(void) {
 /* The responses add up to 500 MB, so the node has to wait for the client. */
 static void unread_responses_hold_up_nobody_else(void) {
     enum { REQUESTS = 8000, VALUE_BYTES = 64000 };
-    struct node *node = node_for_measuring();
+    struct node *node = node_run("");
     FILE *greedy = http_connect(node->port);
     const char *request = "GET /k HTTP/1.1\r\nHost: h\r\n\r\n";
 
     assert_int_equal(upload(node->port, "PUT /k", noise, VALUE_BYTES), 201);
     for (int i = 0; i < REQUESTS; i++)
         send(fileno(greedy), request, strlen(request), MSG_DONTWAIT);
-    assert_int_equal(http_many(node->port, "GET /k?", "", NULL, 1000, 200),
-                     1000);
-    assert_in_range(node_statistic(node, "io", "rchar:"), 0, 100 * MIB);
+    assert_int_equal(http_many(node->port, "GET /x", "", NULL, 12000, 404),
+                     12000);
+    assert_in_range(node_statistic(node, "io", "rchar:"), 0, 40 * MIB);
     for (int i = 0; i < 500; i++)
         assert_true(is_value(http_receive(greedy, false), noise, VALUE_BYTES));
     fclose(greedy);
@@ -194,19 +194,19 @@ static void stalled_clients_are_disconnected_after_a_minute(void) {
     http_expect(port, "GET /key", "", NULL, 404);
 }
 
-/* Five stalled transfers want more memory than the node gives to large values.
+/* Four stalled transfers take all the memory that the node gives to large values.
  * It must serve the others long before its one-minute limit frees that memory. */
 static void stalled_transfers_give_way_to_others(void) {
     struct node *node = node_run("-sync second");
     int port = node->port;
 
     assert_int_equal(upload(port, "PUT /key", noise, VALUE_MAX), 201);
-    for (int i = 0; i < 3; i++)
+    for (int i = 0; i < 2; i++)
         http_send(http_connect(port), "GET /key", "", NULL, 0);
     for (int i = 0; i < 2; i++) {
         FILE *stalled = http_connect(port);
         http_send(stalled, "PUT /x", "Content-Length: 16777216\r\n", NULL, 0);
-        http_write(stalled, noise, 1000);
+        http_write(stalled, noise, MIB);
     }
     http_expect(port, "PUT /small", "", "1", 201);
     assert_int_equal(upload(port, "PUT /large", noise, VALUE_MAX), 201);
