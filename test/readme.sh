@@ -472,9 +472,9 @@ cp estoraje "$(command -v etcd)" "$(command -v etcdctl)" /run/bin || exit 1
 cd /run || exit 1
 
 step "The functions that the README and the tour name"
-functions=$(grep -oh '[a-z]*_[a-z_]*()\([^ ]\|$\)' README.md test/tour.sh)
+functions=$(grep -hv '() {' README.md test/tour.sh | grep -o '[a-z]*_[a-z_]*()')
 for function in $functions; do
-    run grep "^[a-z].*[ *]${function%)*}" estoraje.c ring.c
+    run grep "^[a-z].*[ *]${function%)}" estoraje.c ring.c
 done
 test_quick_start
 test_ccache

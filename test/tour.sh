@@ -35,10 +35,12 @@ start_node() {
 # Print a command and its output.
 run() { printf '\n$ %s\n' "$*" && "$@" | awk NF; }
 
-# Print the lines that node1 has logged since the previous call.
+# Print the lines that node1 has logged since the previous call. Partitions move
+# in batches, so most changes recur, and we print only the first of each kind.
 show_log() {
-    printf '\nnode1 has logged:\n'
-    sed 's/^[^ ]*T/  /' "$dir/node1.log"
+    printf '\nnode1 has logged (without repetitions):\n'
+    awk '{ kind = $0; gsub(/^[^ ]* (view [0-9]*)?|[(].*/, "", kind) }
+        !seen[kind]++ { sub(/^[^ ]*T/, "  "); print }' "$dir/node1.log"
     : >"$dir/node1.log"
 }
 
@@ -76,7 +78,7 @@ run curl localhost:8102/greeting
 explain "node3 acknowledged the write once all three replicas had it on their" \
     "disks. It entered at the first address, which is the head. Nothing was" \
     "logged, because requests do not change the view. See head_append()," \
-    "advance_commit() and evaluate_read()."
+    "advance_commit() and may_serve()."
 
 step "3. node3 is killed"
 run kill -9 "$(cat "$dir/node3.pid")"
