@@ -203,7 +203,7 @@ pid_t process_start(const char *format, ...) {
 }
 
 /* Return the exit code, or -1 if the process is running. It remains a zombie
- * until the test ends, so that its pid is not reused before the cleaner acts. */
+ * until the test ends, so that the cleaner cannot meet a reused pid. */
 static int process_exit_code(pid_t pid) {
     siginfo_t info = {0};
 

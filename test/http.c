@@ -344,7 +344,7 @@ static void only_an_acceptable_request_gets_100_continue(void) {
                 "HTTP/1.1 204");
 }
 
-/* Such a client reads until the connection ends, unless it is told otherwise. */
+/* Such a client expects the connection to end, unless it is told otherwise. */
 static void http_1_0_client_learns_what_happens_to_its_connection(void) {
     FILE *c = http_connect(node_run("")->port);
     const char *request = "GET /key HTTP/1.0\r\nConnection: keep-alive\r\n\r\n";

@@ -226,7 +226,7 @@ static void node_under_nohup_ignores_sighup(void) {
 }
 
 /* A second node stands in for etcd. It stores each POST as a key, which shows
- * that the request has arrived, and its response makes no sense to the first. */
+ * that the request has arrived. */
 static void proxy_variables_are_ignored(void) {
     int port = node_run("")->port;
     struct node *node = node_new("b");

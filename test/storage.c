@@ -382,7 +382,7 @@ static void expect_space(const struct node *node, int megabytes) {
                    201);
 }
 
-/* With such keys, the tombstones need two thirds as much space as the values. */
+/* The tombstones of such keys need two thirds of the space of the records. */
 static void deletes_work_on_a_disk_that_is_full_of_long_keys(void) {
     struct node *node = node_on_small_disk(48);
     const char *key = repeated('k', 195);

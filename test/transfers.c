@@ -8,6 +8,7 @@
 
 #include <pthread.h>
 #include <sys/socket.h>
+#include <sys/time.h>
 
 #define VALUE_MAX (16 * MIB)
 #define CLIENTS   30
@@ -102,15 +103,23 @@ struct client {
     bool has_read_its_value;
 };
 
+/* A client may have to wait for all the others, so it has extra patience. */
 static void *client_main(void *argument) {
     struct client *client = argument;
     const char *value = noise + client->number;
-    const char *put = text("PUT /%d", client->number);
-    const char *get = text("GET /%d", client->number);
+    struct timeval patience = {.tv_sec = 300};
+    FILE *c = http_connect(client->port);
 
-    client->put_status = upload(client->port, put, value, VALUE_MAX);
+    if (c == NULL)
+        return NULL;
+    setsockopt(fileno(c), SOL_SOCKET, SO_RCVTIMEO, &patience, sizeof patience);
+    setsockopt(fileno(c), SOL_SOCKET, SO_SNDTIMEO, &patience, sizeof patience);
+    http_send(c, text("PUT /%d", client->number), "", value, VALUE_MAX);
+    client->put_status = http_receive(c, false).status;
+    http_send(c, text("GET /%d", client->number), "", NULL, 0);
     client->has_read_its_value =
-        is_value(http(client->port, get, "", NULL), value, VALUE_MAX);
+        is_value(http_receive(c, false), value, VALUE_MAX);
+    fclose(c);
     return NULL;
 }
 
@@ -194,8 +203,8 @@ static void stalled_clients_are_disconnected_after_a_minute(void) {
     http_expect(port, "GET /key", "", NULL, 404);
 }
 
-/* Four stalled transfers take all the memory that the node gives to large values.
- * It must serve the others long before its one-minute limit frees that memory. */
+/* Four stalled transfers take all the memory that is meant for large values.
+ * The node must serve others long before the one-minute limit frees it. */
 static void stalled_transfers_give_way_to_others(void) {
     struct node *node = node_run("-sync second");
     int port = node->port;
