@@ -467,7 +467,7 @@ test_accepting_loss() {
 # ---- Work on a copy of the project in a private /run.
 
 mount -t tmpfs none /run && ip link set lo up && mkdir /run/bin || exit 1
-cp -pr Makefile README.md ./*.[ch] estoraje test /run || exit 1
+cp -r --preserve=timestamps Makefile README.md ./*.[ch] estoraje test /run
 cp estoraje "$(command -v etcd)" "$(command -v etcdctl)" /run/bin || exit 1
 cd /run || exit 1
 

@@ -82,6 +82,7 @@ explain "node3 acknowledged the write once all three replicas had it on their" \
 
 step "3. node3 is killed"
 run kill -9 "$(cat "$dir/node3.pid")"
+eventually grep "node3 is down" "$dir/node1.log"
 eventually grep "node3 is evicted" "$dir/node1.log"
 run curl -d goodbye localhost:8101/greeting
 run curl localhost:8101/_nodes/greeting
