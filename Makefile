@@ -58,7 +58,24 @@ build/faults.so: test/faults.c
 .PRECIOUS: build/estoraje-%
 .PHONY: test
 
-# ---- The simulation.
+# ---- The simulation. test/sim/main.c describes its settings.
+
+SIM_CHECKS ?= -fsanitize=undefined -fno-sanitize-recover=all
+SIM := build/sim-$(firstword $(shell echo '$(CC) $(SIM_CHECKS)' | cksum))
+
+sim: $(SIM)/sim $(SIM)/server.so ## Simulate faults (RUNS=, DURATION=, SEED=)
+	@$^
+mutants: $(SIM)/sim ## See that the simulation catches deliberate bugs
+	@test/sim/mutants.sh $<
+puzzle: ## Find a hidden bug from what the clients saw
+puzzle puzzle-hint puzzle-new: $(SIM)/sim
+	@test/sim/puzzle.sh $< $(@:puzzle-%=%)
+$(SIM)/sim: $(filter-out %/server.c,$(wildcard test/sim/*.[ch]))
+	@mkdir -p $(@D)
+	$(COMPILE) $(SIM_CHECKS) -rdynamic -o $@ $(filter %.c,$^) -ldl
+$(SIM)/server.so: $(PROGRAM) test/sim/server.[ch] test/sim/build.sh
+	CC='$(CC)' test/sim/build.sh estoraje.c $(@D) -O2 $(SIM_CHECKS)
+.PHONY: sim mutants puzzle puzzle-hint puzzle-new
 
 # ---- The benchmark. bench/bench.sh describes its settings.
 

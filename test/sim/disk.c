@@ -1,0 +1,318 @@
+/*
+ * disk.c - A data directory that promises no more than POSIX does.
+ *
+ * Each file, and the directory itself, exists twice: in the cache, and on the
+ * disk. A sync copies the first to the second. After a power cut, every page
+ * and every name comes from one or the other, by chance.
+ */
+#include "sim.h"
+
+#define PAGE_BYTES 64 /* Pages are tiny, so that records span several. */
+#define PLENTY     ((size_t)1 << 32)
+
+struct contents {
+    char *bytes;
+    size_t size;
+};
+
+struct file {
+    struct contents cached, durable;
+    size_t
+        corrupt_end; /* The byte before this offset is damaged, or it is 0. */
+};
+
+/* A name keeps its entry for ever. If it does not exist, it has no file. */
+struct entry {
+    char name[16];
+    struct file *cached, *durable;
+};
+
+struct disk {
+    struct entry entries[24];
+    struct disk *backup;
+    int64_t hung_until, full_until;
+    size_t room; /* While the disk is full, it can take so many more bytes. */
+};
+
+#define FOR_EACH_ENTRY(e, disk) \
+    for (struct entry *e = (disk)->entries; e->name[0] != '\0'; e++)
+
+static struct entry *entry_named(const struct disk *disk, const char *name) {
+    struct entry *e = (struct entry *)disk->entries;
+
+    while (e->name[0] != '\0' && strcmp(e->name, name) != 0)
+        e++;
+    assert(e < disk->entries + COUNT(disk->entries) - 1);
+    strcpy(e->name, name);
+    return e;
+}
+
+static struct entry *entry_of_log(const struct disk *disk, int partition) {
+    char name[] = {'0', (char)('0' + partition), '.', 'l', 'o', 'g', '\0'};
+    return entry_named(disk, name);
+}
+
+/* Change a file's size. Any new bytes are zeros. */
+static void contents_resize(struct contents *c, size_t size) {
+    c->bytes = realloc(c->bytes, size + 1);
+    if (size > c->size)
+        memset(c->bytes + c->size, 0, size - c->size);
+    c->size = size;
+}
+
+static void contents_copy(struct contents *to, const struct contents *from) {
+    contents_resize(to, from->size);
+    if (from->size > 0)
+        memcpy(to->bytes, from->bytes, from->size);
+}
+
+/* Return a new file that is wholly on the disk. */
+static struct file *file_new(const struct contents *contents) {
+    struct file *file = calloc(1, sizeof *file);
+
+    contents_copy(&file->cached, contents);
+    contents_copy(&file->durable, contents);
+    return file;
+}
+
+static int fail_with(int error) {
+    errno = error;
+    return -1;
+}
+
+/* ---- System calls. */
+
+int sim_open(const char *name, int flags) {
+    const struct disk *disk = this_machine->disk;
+    bool is_special = name[0] == '.' || name[0] == '/';
+
+    if (is_special)
+        return descriptor_open(NULL, NULL);
+    struct entry *e = entry_named(disk, name);
+    if (e->cached == NULL && !(flags & O_CREAT))
+        return fail_with(ENOENT);
+    if (e->cached == NULL && now < disk->full_until && disk->room == 0)
+        return fail_with(ENOSPC);
+    if (e->cached == NULL)
+        e->cached = file_new(&(struct contents){0});
+    int fd = descriptor_open(e->cached, NULL);
+    if (flags & O_TRUNC)
+        sim_ftruncate(fd, 0);
+    return fd;
+}
+
+int sim_access(const char *name) {
+    if (name[0] != '.' && entry_named(this_machine->disk, name)->cached == NULL)
+        return fail_with(ENOENT);
+    return 0;
+}
+
+int sim_unlink(const char *name) {
+    int result = sim_access(name);
+    entry_named(this_machine->disk, name)->cached = NULL;
+    return result;
+}
+
+int sim_rename(const char *from, const char *to) {
+    struct file *file = entry_named(this_machine->disk, from)->cached;
+
+    if (sim_unlink(from) < 0)
+        return -1;
+    entry_named(this_machine->disk, to)->cached = file;
+    if (strstr(to, ".log") != NULL) {
+        count("server: logs compacted or copied");
+        trace("  %c renames %s to %s", this_machine->name, from, to);
+        faults_aim();
+    }
+    return 0;
+}
+
+off_t sim_file_size(int fd) {
+    return (off_t)descriptor_get(fd)->file->cached.size;
+}
+
+ssize_t sim_pread(int fd, void *data, size_t len, off_t offset) {
+    const struct contents *c = &descriptor_get(fd)->file->cached;
+
+    if ((size_t)offset >= c->size)
+        return 0;
+    len = MIN(len, c->size - (size_t)offset);
+    memcpy(data, c->bytes + offset, len);
+    return (ssize_t)len;
+}
+
+/* A full disk takes as many bytes as still fit. */
+ssize_t sim_pwrite(int fd, const void *data, size_t len, off_t offset) {
+    struct contents *c = &descriptor_get(fd)->file->cached;
+    struct disk *disk = this_machine->disk;
+    size_t start = (size_t)offset, end = start + len;
+
+    if (now < disk->full_until && end > c->size) {
+        end = MIN(end, c->size + disk->room);
+        disk->room -= end - c->size;
+        if (end <= start) {
+            count("faults: writes that got ENOSPC");
+            return fail_with(ENOSPC);
+        }
+    }
+    if (end > c->size)
+        contents_resize(c, end);
+    memcpy(c->bytes + start, data, end - start);
+    return (ssize_t)(end - start);
+}
+
+int sim_ftruncate(int fd, off_t size) {
+    contents_resize(&descriptor_get(fd)->file->cached, (size_t)size);
+    return 0;
+}
+
+/* Make a file durable, or the directory if `file` is NULL. */
+static void flush(struct disk *disk, struct file *file) {
+    if (file != NULL) {
+        contents_copy(&file->durable, &file->cached);
+        if (file->corrupt_end > file->durable.size)
+            file->corrupt_end = 0;
+    }
+    FOR_EACH_ENTRY (e, disk) {
+        bool is_new = file == NULL && e->durable != e->cached;
+
+        if (is_new)
+            e->durable = e->cached;
+        bool has_changed = e->durable != NULL && (is_new || e->durable == file);
+        if (has_changed && strstr(e->name, ".log") != NULL)
+            history_on_durable(e->durable->durable.bytes,
+                               e->durable->durable.size);
+    }
+}
+
+/* A sync takes effect in the middle of the call, so it covers only some of the
+ * writes that other threads make in the meantime. */
+int sim_fsync(int fd) {
+    struct disk *disk = this_machine->disk;
+    int64_t max = hiccup(200) ? 2 * SECOND : settings.sync_delay;
+
+    sleep_for(MAX(disk->hung_until - now, 0) + random_time(max / 2));
+    flush(disk, descriptor_get(fd)->file);
+    sleep_for(random_time(max / 2));
+    return 0;
+}
+
+int sim_statvfs(struct statvfs *result) {
+    const struct disk *disk = this_machine->disk;
+
+    *result = (struct statvfs){.f_frsize = 1, .f_blocks = 8000};
+    result->f_bavail = now < disk->full_until ? disk->room : PLENTY;
+    return 0;
+}
+
+/* ---- Faults, and what the operator does. */
+
+struct disk *disk_new(void) {
+    return calloc(1, sizeof(struct disk));
+}
+
+/* Return what a power cut leaves of a file. */
+static struct file *file_after_power_cut(const struct file *old) {
+    const struct contents *cached = &old->cached;
+    struct contents mixed = {0};
+    size_t low = MIN(cached->size, old->durable.size);
+    size_t high = MAX(cached->size, old->durable.size);
+    int landing_percent = (int)PICK(0, 0, 50, 90, 100);
+
+    contents_copy(&mixed, &old->durable);
+    size_t between = low + (size_t)random_below((int)(high - low + 1));
+    contents_resize(
+        &mixed, (size_t)PICK((int64_t)low, (int64_t)between, (int64_t)high));
+    size_t end = MIN(mixed.size, cached->size);
+    for (size_t at = 0; at < end; at += PAGE_BYTES)
+        if (random_below(100) < landing_percent)
+            memcpy(mixed.bytes + at, cached->bytes + at,
+                   MIN(PAGE_BYTES, end - at));
+
+    struct file *file = file_new(&mixed);
+    file->corrupt_end = old->corrupt_end;
+    free(mixed.bytes);
+    return file;
+}
+
+void disk_lose_power(struct disk *disk) {
+    FOR_EACH_ENTRY (e, disk) {
+        if (e->cached != e->durable && one_in(2)) {
+            count("faults: changes to a directory that were lost");
+            e->cached = e->durable;
+        }
+        if (e->cached != NULL)
+            e->cached = file_after_power_cut(e->cached);
+        e->durable = e->cached;
+    }
+}
+
+/* Take a snapshot of the files, as a backup program would. */
+void disk_back_up(struct disk *disk) {
+    for (int partition = 0; partition < CHAINS; partition++)
+        if (disk_is_corrupt(disk, partition))
+            return;
+    disk->backup = disk_new();
+    FOR_EACH_ENTRY (e, disk) {
+        struct entry *copy = entry_named(disk->backup, e->name);
+
+        if (e->cached != NULL)
+            copy->cached = copy->durable = file_new(&e->cached->cached);
+    }
+}
+
+bool disk_has_backup(const struct disk *disk) {
+    return disk->backup != NULL;
+}
+
+void disk_restore(struct disk *disk) {
+    *disk = *disk->backup;
+}
+
+void disk_hang(struct disk *disk, int64_t until) {
+    disk->hung_until = until;
+}
+
+/* Let another program take all space but `room`, and all that becomes free. */
+void disk_fill(struct disk *disk, size_t room, int64_t until) {
+    disk->room = room;
+    disk->full_until = until;
+}
+
+int64_t disk_full_until(const struct disk *disk) {
+    return disk->full_until;
+}
+
+/* Flip a bit in the synced part of a log, `depth` bytes before its end or else
+ * in its header. Return false if nothing is synced. */
+bool disk_corrupt(struct disk *disk, int partition, size_t depth) {
+    struct file *file = entry_of_log(disk, partition)->cached;
+    size_t size = file ? MIN(file->durable.size, file->cached.size) : 0;
+
+    if (size == 0)
+        return false;
+    size_t offset = size - MIN(depth, size);
+    file->cached.bytes[offset] ^= 4;
+    file->durable.bytes[offset] ^= 4;
+    file->corrupt_end = offset + 1;
+    return true;
+}
+
+/* Return true if a log has a flipped bit, or may have one after a power cut. */
+bool disk_is_corrupt(const struct disk *disk, int partition) {
+    const struct entry *e = entry_of_log(disk, partition);
+
+    return (e->cached != NULL && e->cached->corrupt_end != 0) ||
+           (e->durable != NULL && e->durable->corrupt_end != 0);
+}
+
+void disk_remove_log(struct disk *disk, int partition) {
+    struct entry *e = entry_of_log(disk, partition);
+    e->cached = e->durable = NULL;
+}
+
+/* Return the file "view" as far as a power cut cannot undo it, or NULL. */
+const void *disk_saved_view(const struct disk *disk) {
+    const struct file *file = entry_named(disk, "view")->durable;
+    return file != NULL ? file->durable.bytes : NULL;
+}

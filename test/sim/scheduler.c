@@ -1,0 +1,172 @@
+/*
+ * scheduler.c - Chance, time and fibers.
+ *
+ * A fiber is a thread that runs until it waits. The agenda lists the fibers in
+ * the order in which they are due. When one waits, the clock jumps to the next.
+ */
+#include "sim.h"
+
+#include <setjmp.h>
+#include <sys/mman.h>
+#include <ucontext.h>
+
+/* ---- Chance. */
+
+static uint64_t random_state;
+
+void random_seed(uint64_t seed) {
+    random_state = seed * 0x2545f4914f6cdd1d;
+}
+
+/* This is SplitMix64 (Steele, Lea and Flood, 2014). */
+uint64_t random_bits(void) {
+    random_state += 0x9e3779b97f4a7c15;
+    uint64_t z = random_state;
+    z = (z ^ z >> 30) * 0xbf58476d1ce4e5b9;
+    z = (z ^ z >> 27) * 0x94d049bb133111eb;
+    return z ^ z >> 31;
+}
+
+int random_below(int limit) {
+    return (int)((random_bits() >> 32) * (uint64_t)limit >> 32);
+}
+
+bool one_in(int n) {
+    return random_below(n) == 0;
+}
+
+/* Return a time up to `max`. Short times are more likely than long ones. */
+int64_t random_time(int64_t max) {
+    return 1 + random_below((int)(max >> random_below(6)));
+}
+
+/* Decide whether a single call goes wrong, as when one packet takes seconds.
+ * In the roughest runs, that happens to one call in `rarity`. */
+bool hiccup(int rarity) {
+    return now < settings.faults_until &&
+           random_below(100 * rarity) < settings.hiccup_percent;
+}
+
+/* ---- Fibers. */
+
+#define STACK_BYTES (256 * 1024)
+
+struct fiber {
+    struct fiber *next; /* In the agenda. */
+    int64_t due_at;     /* A fiber that is NEVER due is not in the agenda. */
+    struct machine *machine; /* It is NULL if this fiber is free. */
+    bool has_begun;
+    void *(*run)(void *), *argument, *stack;
+    jmp_buf context;
+};
+
+int64_t now;
+struct fiber *this_fiber;
+struct machine *this_machine;
+
+static struct fiber fibers[512], *agenda;
+static int fiber_count;
+
+/* Move a fiber to its new place in the agenda. */
+static void schedule(struct fiber *fiber, int64_t at) {
+    struct fiber **place = &agenda;
+
+    if (fiber->due_at != NEVER) {
+        while (*place != fiber)
+            place = &(*place)->next;
+        *place = fiber->next;
+    }
+    fiber->due_at = MAX(at, now);
+    if (at == NEVER)
+        return;
+    place = &agenda;
+    while (*place != NULL && (*place)->due_at <= fiber->due_at)
+        place = &(*place)->next;
+    fiber->next = *place;
+    *place = fiber;
+}
+
+static void fiber_main(void) {
+    this_fiber->has_begun = true;
+    this_fiber->run(this_fiber->argument);
+    fiber_exit();
+}
+
+/* Continue with the fiber that is due next. Only a new one needs setcontext(),
+ * which is slow because it makes a system call. */
+static _Noreturn void run_next(void) {
+    static ucontext_t start;
+
+    while (agenda->machine->paused_until > agenda->due_at)
+        schedule(agenda, agenda->machine->paused_until);
+    this_fiber = agenda;
+    this_machine = this_fiber->machine;
+    now = this_fiber->due_at;
+    schedule(this_fiber, NEVER);
+    if (this_fiber->has_begun)
+        _longjmp(this_fiber->context, 1);
+
+    if (start.uc_stack.ss_sp == NULL)
+        getcontext(&start);
+    start.uc_stack.ss_sp = this_fiber->stack;
+    start.uc_stack.ss_size = STACK_BYTES;
+    makecontext(&start, fiber_main, 0);
+    setcontext(&start);
+    abort();
+}
+
+void fiber_spawn(struct machine *m, void *(*run)(void *), void *argument) {
+    struct fiber *fiber = fibers;
+
+    while (fiber->machine != NULL)
+        fiber++;
+    if (fiber == fibers + fiber_count) {
+        fiber_count++;
+        assert(fiber_count < COUNT(fibers));
+        fiber->stack = mmap(NULL, STACK_BYTES, PROT_READ | PROT_WRITE,
+                            MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    }
+    fiber->due_at = NEVER;
+    fiber->machine = m;
+    fiber->has_begun = false;
+    fiber->run = run;
+    fiber->argument = argument;
+    schedule(fiber, now);
+}
+
+/* End a fiber's wait_until() no later than `at`. */
+void fiber_wake(struct fiber *fiber, int64_t at) {
+    if (at < fiber->due_at)
+        schedule(fiber, at);
+}
+
+/* End all fibers of a machine. If the caller is one, it must exit next. */
+void fibers_kill(const struct machine *m) {
+    for (struct fiber *f = fibers; f < fibers + fiber_count; f++) {
+        if (f->machine == m) {
+            schedule(f, NEVER);
+            f->machine = NULL;
+        }
+    }
+}
+
+void fiber_exit(void) {
+    if (this_fiber != NULL)
+        this_fiber->machine = NULL;
+    run_next();
+}
+
+/* Let the other fibers run until a time, or until fiber_wake(). */
+void wait_until(int64_t at) {
+    schedule(this_fiber, at);
+    if (_setjmp(this_fiber->context) == 0)
+        run_next();
+}
+
+/* Let the other fibers run, and ignore fiber_wake(). */
+void sleep_for(int64_t time) {
+    int64_t end = now + time;
+    do
+        wait_until(end);
+    while (now < end);
+}

@@ -1,0 +1,229 @@
+/*
+ * sim.h - A deterministic simulation of a cluster of estoraje nodes.
+ *
+ * The simulation runs the real server, from main() on, over fake system calls.
+ * All nodes, etcd, the clients and the operator are fibers in one thread. Time
+ * passes only when they all wait, and all chance comes from one seed. A run of
+ * half a minute thus takes milliseconds, and can be repeated exactly.
+ *
+ * The sections of this file follow the files that implement them.
+ */
+#ifndef SIM_H
+#define SIM_H
+
+#include "server.h"
+
+#define MIN(a, b)    ((a) < (b) ? (a) : (b))
+#define MAX(a, b)    ((a) > (b) ? (a) : (b))
+#define COUNT(array) (int)(sizeof(array) / sizeof *(array))
+
+#define MS     ((int64_t)1000) /* Times are in microseconds. */
+#define SECOND (1000 * MS)
+#define NEVER  INT64_MAX
+
+#define KEYS 8
+
+/* ---- main.c: runs. Each has its own settings. */
+
+extern struct settings {
+    int node_count;
+    bool is_standalone, syncs_always;
+    int64_t network_delay, sync_delay, think_time; /* These are maximums. */
+    size_t window;        /* A link holds this many bytes in each direction. */
+    int64_t faults_until; /* No fault lasts beyond this time. */
+    int hiccup_percent;   /* See hiccup(). */
+} settings;
+
+extern bool is_tracing;
+void print_trace(const char *format, ...) __attribute__((format(printf, 1, 2)));
+_Noreturn void fail(const char *format, ...)
+    __attribute__((format(printf, 1, 2)));
+#define trace(...) (is_tracing ? print_trace(__VA_ARGS__) : (void)0)
+
+/* Count an event for the final report. The name is a string literal. */
+void count(const char *name);
+
+/* ---- scheduler.c: chance, time and fibers. */
+
+extern int64_t now;
+extern struct fiber *this_fiber;
+extern struct machine *this_machine;
+
+void random_seed(uint64_t seed);
+uint64_t random_bits(void);
+int random_below(int limit);
+bool one_in(int n);
+int64_t random_time(int64_t max);
+bool hiccup(int rarity);
+#define PICK(...) \
+    (int64_t[]){__VA_ARGS__}[random_below(COUNT(((int64_t[]){__VA_ARGS__})))]
+
+void fiber_spawn(struct machine *m, void *(*run)(void *), void *argument);
+void fiber_wake(struct fiber *fiber, int64_t at);
+void fibers_kill(const struct machine *m);
+_Noreturn void fiber_exit(void);
+void wait_until(int64_t at);
+void sleep_for(int64_t time);
+
+/* ---- process.c: machines, each of which runs at most one process. */
+
+enum damage { DAMAGE_NONE, DAMAGE_EMPTY, DAMAGE_OLD };
+
+struct descriptor {
+    bool is_open;
+    struct file *file; /* It is NULL for a directory or a device. */
+    struct socket *socket;
+};
+
+struct machine {
+    char name; /* It is 0 for etcd and the clients. */
+    enum { UNUSED, DOWN, RUNNING, DEAD } state;
+    bool is_zombie;   /* Another machine has taken over its name. */
+    bool is_stray;    /* It is empty, and may believe an etcd that went back. */
+    bool is_affected; /* A script allows its clients to see errors. */
+    enum damage damage[CHAINS]; /* Its logs may lack committed records. */
+    int64_t restart_at, paused_until;
+    int64_t clock_offset, clock_per_mille;
+    int64_t cut_until[MACHINES + 2]; /* Nothing gets from here to there. */
+    struct disk *disk;
+
+    const struct server *server;
+    struct process {
+        struct descriptor fds[96];
+        struct socket *listeners[2]; /* For clients, and for peers. */
+        void (*on_sigterm)(int);
+        bool is_between_iterations;
+        uint32_t checked_view; /* The checksum that invariants.c last saw. */
+        char last_words[256];
+    } process;
+};
+
+extern struct machine machines[MACHINES + 2];
+
+/* Besides the nodes, etcd has a machine, and the clients and operator share
+ * one. */
+#define ETCD    (&machines[MACHINES])
+#define OUTSIDE (&machines[MACHINES + 1])
+
+#define BIT(m)              (1u << ((m)-machines))
+#define ALL_MACHINES        (BIT(ETCD) - 1)
+#define FOR_EACH_MACHINE(m) for (struct machine *m = machines; m < ETCD; m++)
+
+void servers_load(const char *path);
+void process_start(struct machine *m);
+void process_kill(struct machine *m, bool is_silent);
+void process_terminate(struct machine *m);
+int descriptor_open(struct file *file, struct socket *socket);
+struct descriptor *descriptor_get(int fd);
+
+/* ---- disk.c: a data directory, with a cache that a power cut destroys. */
+
+struct disk *disk_new(void);
+void disk_back_up(struct disk *disk);
+bool disk_has_backup(const struct disk *disk);
+void disk_restore(struct disk *disk);
+void disk_lose_power(struct disk *disk);
+void disk_hang(struct disk *disk, int64_t until);
+void disk_fill(struct disk *disk, size_t room, int64_t until);
+int64_t disk_full_until(const struct disk *disk);
+bool disk_corrupt(struct disk *disk, int partition, size_t depth);
+bool disk_is_corrupt(const struct disk *disk, int partition);
+void disk_remove_log(struct disk *disk, int partition);
+const void *disk_saved_view(const struct disk *disk);
+
+/* ---- network.c: sockets and pipes. */
+
+void network_cut(struct machine *from, const struct machine *to, int64_t until);
+void network_stall(struct machine *a, struct machine *b, int64_t until);
+void network_reset_links(struct machine *m);
+ssize_t socket_read(struct socket *s, void *data, size_t len);
+ssize_t socket_write(struct socket *s, const void *data, size_t len);
+void socket_close(struct socket *s, bool is_silent);
+void socket_reset_peer(struct socket *s);
+struct socket *socket_dial(struct machine *to);
+bool socket_await(struct socket *s, int64_t deadline);
+
+/* ---- etcd.c: one key, and compare-and-swap. */
+
+extern struct view_summary newest; /* The newest view of the real cluster. */
+extern bool etcd_was_emptied;
+
+void *etcd_serve(void *socket);
+bool etcd_has_held(const struct view_summary *view);
+void etcd_await_change(int64_t deadline);
+void etcd_go_back(uint32_t number);
+void etcd_put(const void *view);
+const char *view_text(const struct view_summary *view);
+
+/* ---- clients.c and history.c: requests, and whether the responses fit. */
+
+enum method { GET, HEAD, LIST, PUT, DELETE };
+
+struct operation {
+    int id, key;
+    enum method method;
+    enum { ALWAYS, IF_MATCH, IF_NONE_MATCH } condition;
+    struct operation *subject; /* The PUT whose ETag it names, or NULL for *. */
+    int ttl, wait;             /* In seconds. */
+    int value_len;
+    int64_t began_at, decided_at;
+
+    int status;              /* It is 0 without a complete response. */
+    struct operation *found; /* The PUT whose value a read has returned. */
+    char etag[40];           /* A PUT has it once any client has seen it. */
+    unsigned disks;          /* A PUT has a bit for each disk that has it. */
+    bool is_decided;         /* A client knows what has happened. */
+};
+
+/* A script may promise that clients see nothing but a pause until this time. */
+extern int64_t pause_until;
+
+#define COMMON_HEADERS "\r\nHost: sim\r\nConnection: close\r\n"
+
+void clients_start(void);
+void clients_finish(void);
+int http_call(struct machine *m, const char *request, int64_t patience,
+              char **response);
+const char *key_name(int key);
+
+struct operation *history_begin(struct operation op);
+struct operation *history_find(int id);
+void history_decide(struct operation *op);
+void history_on_durable(const char *bytes, size_t len);
+void history_check(void);
+
+/* ---- invariants.c: checks that look inside the nodes. */
+
+extern bool checks_only_clients;
+void invariants_check(void);
+
+/* ---- operator.c, faults.c and scripts.c: what happens to the cluster. */
+
+struct machine *machine_named(char name);
+struct machine *random_running_machine(void);
+void *operator_restart_nodes(void *unused);
+void operator_on_exit(struct machine *m, int status);
+bool operator_corrupt(struct machine *m, int partition, size_t depth);
+bool operator_damage(struct machine *m, enum damage damage);
+bool operator_foresaw(const struct view_summary *proposal);
+bool operator_empty_disk(struct machine *m);
+bool operator_replace(struct machine *m);
+struct machine *operator_start_empty(char name);
+struct machine *operator_add_node(void);
+bool operator_decommission(char name);
+void operator_await_convergence(void);
+
+void faults_run(void);
+void faults_aim(void);
+void isolate(unsigned set, bool loses_etcd, int64_t until);
+
+struct script {
+    const char *name;
+    void (*run)(void);
+    int node_count;
+};
+
+const struct script *script_choose(void);
+void script_run(const struct script *script);
+
+#endif
