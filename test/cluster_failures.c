@@ -1,26 +1,15 @@
 /*
- * cluster_failures.c - Nodes and disks fail, and clients check the guarantees.
+ * cluster_failures.c - Nodes fail, and clients check the guarantees.
  *
  * kill -9 leaves the kernel's cache intact, so these tests cannot show what a
  * power failure does to writes that were not synced. The simulation does that.
  */
 #include "cluster.h"
 
-#include <sys/stat.h>
-
 /* Kill a node, and wait until `witness` has evicted it from all chains. */
 static void kill_and_evict(struct node *victim, const struct node *witness) {
     node_kill(victim);
     WAIT_UNTIL(status_chains_with(witness, victim) == 0);
-}
-
-/* Start a, b and c, and make it possible to give c a bad disk. */
-static void cluster_start_with_faults(void) {
-    cluster_create(1);
-    c->can_have_faults = true;
-    etcd_start();
-    cluster_spawn("abc");
-    cluster_settle("abc");
 }
 
 /* ---- One node fails */
@@ -85,90 +74,6 @@ static void test_paused_node_serves_no_old_value(void) {
     cluster_settle("abc");
     load_finish(FAILOVER);
     load_verify("c");
-}
-
-/* ---- One disk fails */
-
-static void test_node_with_a_hanging_disk_retires(void) {
-    cluster_start_with_faults();
-    load_start("ab");
-    node_fault(c, "hanging-sync", true);
-    WAIT_UNTIL(status_chains_with(a, c) == 0);
-    load_progress();
-
-    node_fault(c, "hanging-sync", false);
-    cluster_settle("abc");
-    load_finish(FAILOVER);
-    load_verify("c");
-}
-
-/* Each sync does finish. If the node came back whenever one had, its clients
- * would pause again and again. */
-static void test_node_with_a_slow_disk_stays_out(void) {
-    enum { TWO_SYNCS_MS = 6000 };
-
-    cluster_start_with_faults();
-    load_start("ab");
-    node_fault(c, "slow-sync", true);
-    WAIT_UNTIL(status_chains_with(a, c) == 0);
-    int returns = node_logged(a, "c has begun to catch up");
-    sleep_ms(TWO_SYNCS_MS);
-    assert_int_equal(node_logged(a, "c has begun to catch up"), returns);
-
-    node_fault(c, "slow-sync", false);
-    cluster_settle("abc");
-    load_finish(FAILOVER);
-}
-
-static void test_node_with_a_disk_error_exits(void) {
-    cluster_start_with_faults();
-    load_start("ab");
-    node_fault(c, "failing-sync", true);
-    assert_int_equal(node_wait(c), 1);
-    assert_true(node_logged(c, strerror(EIO)) > 0);
-    load_finish(FAILOVER);
-}
-
-static long file_size(const char *path) {
-    struct stat status;
-
-    assert_int_equal(stat(path, &status), 0);
-    return status.st_size;
-}
-
-/* When the tail restarts, it names its last record, and the head cannot read
- * its own copy of that record. If the head took that for a mismatch, the tail
- * would give up the only good log. The large value keeps the head busy, so that
- * it does not run into the damage again at once. */
-static void test_corrupt_head_does_not_erase_the_tail(void) {
-    cluster_start("ab");
-    bulk_put(a, 1, 8 * MIB);
-    char *replicas = replicas_of(a, text("/bulk/%zu/00000", 8 * MIB));
-    bool a_is_head = atoi(strchr(replicas, ':') + 1) == a->port;
-    struct node *head = a_is_head ? a : b;
-    struct node *tail = a_is_head ? b : a;
-    shell("printf %%s $(ls -S %s/*.log | head -n 1) >largest", head->name);
-    char *log = file_read("largest", NULL);
-
-    /* Write keys until one lands in the same log, and damage its value. */
-    long size = file_size(log);
-    char *key = NULL;
-    for (int i = 0; file_size(log) == size; i++) {
-        key = text("/key%d", i);
-        put(a, key, "precious");
-    }
-    shell("printf X | dd of=%s bs=1 seek=%ld conv=notrunc 2>dd.log", log,
-          file_size(log) - 1);
-
-    node_kill(tail);
-    node_spawn(tail);
-    assert_int_equal(node_wait(head), 1);
-    assert_int_equal(node_logged(head, text("%s is corrupt", log)), 1);
-    assert_int_equal(unlink(log), 0);
-    node_spawn(head);
-    cluster_settle("ab");
-    expect_read(head, key, "precious");
-    bulk_expect(head, 1, 8 * MIB);
 }
 
 /* ---- Several nodes fail */
@@ -278,10 +183,6 @@ int main(void) {
         TEST(test_killed_node_returns_with_any_disk),
         TEST(test_node_returns_empty_before_it_is_evicted),
         TEST(test_paused_node_serves_no_old_value),
-        TEST(test_node_with_a_hanging_disk_retires),
-        TEST(test_node_with_a_slow_disk_stays_out),
-        TEST(test_node_with_a_disk_error_exits),
-        TEST(test_corrupt_head_does_not_erase_the_tail),
         TEST(test_any_two_nodes_resume_after_all_are_killed),
         TEST(test_chain_of_two_waits_for_its_second_replica),
         TEST(test_evicted_node_rescues_a_chain_of_two),

@@ -178,7 +178,7 @@ static void test_link_drops_large_packets(void) {
 /* Heartbeats and the writes of clients must not queue behind the old data. */
 static void test_join_over_100_mbit_goes_unnoticed(void) {
     network_start();
-    bulk_put(a, 3, 16 * MIB);
+    bulk_put(a, 6, 8 * MIB);
     bulk_put(a, 300, 60000);
     load_start("abc");
     network_limit(d, "100mbit");
@@ -186,7 +186,7 @@ static void test_join_over_100_mbit_goes_unnoticed(void) {
     cluster_settle("abcd");
     load_finish(SEAMLESS);
     assert_int_equal(node_logged(a, "is evicted"), 0);
-    bulk_expect(d, 3, 16 * MIB);
+    bulk_expect(d, 6, 8 * MIB);
 }
 
 /* When a pauses, b and c have the beginning of some logs. If they took those
