@@ -47,7 +47,8 @@ test-%: $(ESTORAJE) build/test/%
 	@ESTORAJE=$(ESTORAJE) test/run.sh build/test/$*
 $(TESTS): build/%: %.c test/harness.c $(wildcard test/*.h) ring.c ring.h build/faults.so
 	$(COMPILE) -O0 -o $@ $(filter %.c,$^) -lcmocka
-$(filter build/test/cluster_%,$(TESTS)): test/cluster.c
+$(filter build/test/cluster_%,$(TESTS)): test/cluster.c | estoraje
+export ESTORAJE_PLAIN = $(if $(filter file,$(origin ESTORAJE)),$(CURDIR)/estoraje)
 build/estoraje-%: $(PROGRAM) | build/faults.so
 	$(COMPILE) $(SANITIZE) -o $@ estoraje.c ring.c
 build/faults.so: test/faults.c

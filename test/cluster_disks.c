@@ -216,8 +216,9 @@ static void test_thirty_clients_transfer_the_largest_values(void) {
         large_value[i] = (char)(i % 251);
     cluster_create(1);
 
-    /* By default, ASan keeps 256 MiB of what has been freed. */
-    a->prefix = "env ASAN_OPTIONS=$ASAN_OPTIONS:quarantine_size_mb=1";
+    /* Sanitizers would distort the use of memory, and take so much processor
+     * time that all tests suffer. So `make test` names a server without. */
+    a->prefix = "sh -c 'exec \"${ESTORAJE_PLAIN:-$0}\" \"$@\"'";
     b->prefix = c->prefix = a->prefix;
     etcd_start();
     cluster_spawn("abc");
