@@ -8,6 +8,7 @@
 #include "sim.h"
 
 #define VIEWS_MAX     2000
+#define STORM_VIEWS   30 /* No honest work needs so many in a moment. */
 #define VIEW_MAX      4096
 #define TEXT_MAX      (VIEW_MAX / 3 * 4 + 8)
 #define VALUE_IN_JSON "\"value\":\""
@@ -22,7 +23,8 @@ static struct fiber *watcher;
 static struct {
     const char *value;
     uint32_t checksum;
-} snapshots[VIEWS_MAX] = {{"", 0}};
+    int64_t stored_at;
+} snapshots[VIEWS_MAX] = {{.value = ""}};
 
 static const char base64_digits[] =
     "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
@@ -77,12 +79,16 @@ static bool store(const char *text) {
         count("faults: forked views");
         return true;
     }
-    if (view.number >= VIEWS_MAX)
-        fail("the view never stops changing");
+    bool is_storm =
+        view.number > STORM_VIEWS &&
+        now < snapshots[view.number - STORM_VIEWS].stored_at + 200 * MS;
+    if (is_storm || view.number >= VIEWS_MAX)
+        fail("the nodes undo each other's changes: %s", view_text(&view));
     count("server: views");
     newest = view;
     snapshots[view.number].value = value;
     snapshots[view.number].checksum = view.checksum;
+    snapshots[view.number].stored_at = now;
     if (watcher != NULL)
         fiber_wake(watcher, now);
     faults_aim();

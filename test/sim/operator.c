@@ -177,7 +177,7 @@ void operator_on_exit(struct machine *m, int status) {
     const char *words = m->process.last_words;
 
     process_kill(m, false);
-    if (status == 0 && strstr(words, "decommissioned")) {
+    if (status == 0 && m->process.is_decommissioned) {
         count("server: exits after a decommission");
         m->state = UNUSED;
     } else if (status == 0) {

@@ -206,6 +206,8 @@ ssize_t sim_write(int fd, const void *data, size_t len) {
     size_t kept_len = MIN(len, sizeof this_machine->process.last_words);
     memcpy(words, data, kept_len);
     words[kept_len - 1] = '\0';
+    if (strstr(words, "this node has been decommissioned") != NULL)
+        this_machine->process.is_decommissioned = true;
     trace("  %c says: %s", this_machine->name, words);
     return (ssize_t)len;
 }

@@ -72,7 +72,11 @@ static void lasting_fault(void) {
         network_cut(other, m, PICK(0, until));
     }
     }
-    sleep_for(until - now);
+    sleep_for(until - now - 1500 * MS);
+    uint32_t number = newest.number;
+    sleep_for(1400 * MS);
+    if (newest.number != number)
+        fail("the view keeps changing: %s", view_text(&newest));
 }
 
 /* A planned change causes no error, and neither does an etcd that is down. */

@@ -92,7 +92,7 @@ struct machine {
         struct descriptor fds[96];
         struct socket *listeners[2]; /* For clients, and for peers. */
         void (*on_sigterm)(int);
-        bool is_between_iterations;
+        bool is_between_iterations, is_decommissioned;
         uint32_t checked_view; /* The checksum that invariants.c last saw. */
         char last_words[256];
     } process;
