@@ -90,7 +90,22 @@ build/baseline: bench/baseline.c
 
 .PHONY: bench
 
-# ---- Static checks.
+# ---- Static checks. zig comes with the C headers of many systems.
+
+SYSTEMS = aarch64-macos x86_64-freebsd x86_64-netbsd arm-linux-gnueabihf s390x-linux-gnu
+ZIG     = $(shell command -v zig || echo build/zig/bin/zig)
+
+check: ## Check warnings, formatting, shell scripts and the size of the source
+	@test/need.sh gcc:gcc clang:clang musl-gcc:musl-tools cmocka.h:libcmocka-dev \
+	    clang-format:clang-format shellcheck:shellcheck
+	@FLAGS='$(ALWAYS)' test/check.sh
+check-portable: $(ZIG) ## Compile for macOS, the BSDs, 32-bit ARM and s390x
+	mkdir -p build && for system in $(SYSTEMS); do for file in estoraje.c ring.c; do \
+	    $(ZIG) cc -target $$system $(ALWAYS) -Werror -c -o build/portable.o $$file || exit; \
+	done; done
+build/zig/bin/zig:
+	@command -v micromamba >/dev/null || { echo 'Install zig 0.15 or micromamba.'; exit 1; }
+	micromamba create -q -y -p "$(CURDIR)/build/zig" -c conda-forge zig
 
 clean: ## Delete everything that was built
 	rm -rf estoraje estoraje.dSYM build
@@ -98,5 +113,5 @@ clean: ## Delete everything that was built
 help: ## Print this list
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1	\2/p' Makefile | expand -t 22
 
-.PHONY: install clean help
+.PHONY: install check check-portable clean help
 .DELETE_ON_ERROR:
