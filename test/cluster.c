@@ -248,7 +248,7 @@ void bulk_expect(const struct node *node, int count, size_t len) {
 
 #define CLIENTS      4
 #define KEYS         32   /* Each client has so many. */
-#define WRITES_MAX   1000 /* No test lasts long enough to write a key so often. */
+#define WRITES_MAX   1000 /* No test writes a key so often. */
 #define PROGRESS     10   /* The number of writes in load_progress(). */
 #define PACE_MS      25
 #define STATUS_LIMIT 600

@@ -41,6 +41,11 @@ char *etcdctl(const struct member *member, const char *arguments);
 
 extern struct node *a, *b, *c, *d, *e;
 
+/* This prefix makes a node run $ESTORAJE_PLAIN, which `make test` builds
+ * without sanitizers. With them, a node on a busy machine may need so long for
+ * one large value that the others evict it. They also use much memory. */
+#define PLAIN_SERVER "sh -c 'exec \"${ESTORAJE_PLAIN:-$0}\" \"$@\"'"
+
 struct node *node_named(char name);
 
 /* Set up etcd and the nodes, but start nothing. */

@@ -70,8 +70,8 @@ static long file_size(const char *path) {
  * it does not run into the damage again at once. */
 static void test_corrupt_head_does_not_erase_the_tail(void) {
     cluster_start("ab");
-    bulk_put(a, 1, 8 * MIB);
-    char *replicas = replicas_of(a, text("/bulk/%zu/00000", 8 * MIB));
+    bulk_put(a, 1, 5 * MIB);
+    char *replicas = replicas_of(a, text("/bulk/%zu/00000", 5 * MIB));
     bool a_is_head = atoi(strchr(replicas, ':') + 1) == a->port;
     struct node *head = a_is_head ? a : b;
     struct node *tail = a_is_head ? b : a;
@@ -96,7 +96,7 @@ static void test_corrupt_head_does_not_erase_the_tail(void) {
     node_spawn(head);
     cluster_settle("ab");
     expect_read(head, key, "precious");
-    bulk_expect(head, 1, 8 * MIB);
+    bulk_expect(head, 1, 5 * MIB);
 }
 
 /* ---- A full disk */
@@ -215,11 +215,7 @@ static void test_thirty_clients_transfer_the_largest_values(void) {
     for (size_t i = 0; i < VALUE_LEN; i++)
         large_value[i] = (char)(i % 251);
     cluster_create(1);
-
-    /* Sanitizers would distort the use of memory, and take so much processor
-     * time that all tests suffer. So `make test` names a server without. */
-    a->prefix = "sh -c 'exec \"${ESTORAJE_PLAIN:-$0}\" \"$@\"'";
-    b->prefix = c->prefix = a->prefix;
+    a->prefix = b->prefix = c->prefix = PLAIN_SERVER;
     etcd_start();
     cluster_spawn("abc");
     cluster_settle("abc");

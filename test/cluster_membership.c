@@ -290,6 +290,7 @@ static void test_waiting_and_expiry_outlive_the_head(void) {
 
     cluster_start("abcd");
     do {
+        assert_true(attempt < 1000);
         key = key_with_rank(a, text("/%d-", attempt++), 0);
     } while (rank_of(b, key) >= 0);
     char *lock = key_with_rank(a, "/lock", 0);

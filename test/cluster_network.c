@@ -31,7 +31,7 @@ static void namespace_require(void) {
 
 /* Give a node a machine. Both ends of its cable are named after its address,
  * which is never reused, because a namespace takes a while to disappear. */
-static void machine_create(struct node *node) {
+static void machine_create(struct node *node, const char *prefix) {
     static int count = 1;
     char *host = text("10.0.0.%d", ++count);
     char *marker = text("%s.machine", node->name);
@@ -40,15 +40,15 @@ static void machine_create(struct node *node) {
 
     WAIT_UNTIL(access(marker, F_OK) == 0);
     node->host = host;
-    node->prefix = text("nsenter -t %d -n", (int)pid);
+    node->prefix = text("nsenter -t %d -n %s", (int)pid, prefix);
     node->flags = text("-etcd http://%s:%d -host %s", ROUTER, etcd->port, host);
     MUST("ip link add name %s up type veth peer name %s netns %d &&"
          " ip route add %s dev %s src " ROUTER,
          host, host, (int)pid, host, host);
-    MUST("%s sh -ec 'ip link set lo up; ip link set dev %s up;"
+    MUST("nsenter -t %d -n sh -ec 'ip link set lo up; ip link set dev %s up;"
          " ip address add %s peer " ROUTER " dev %s;"
          " ip route add default via " ROUTER "'",
-         node->prefix, host, host, host);
+         (int)pid, host, host, host);
 }
 
 static void network_repair(void) {
@@ -58,15 +58,15 @@ static void network_repair(void) {
         " add chain ip router input { type filter hook input priority 0; }'");
 }
 
-/* Start a, b and c, and prepare a machine for d. */
-static void network_start(void) {
+/* Start a, b and c, and prepare a machine for d. All run with `prefix`. */
+static void network_start(const char *prefix) {
     namespace_require();
     MUST("ip link set lo up && ip address replace " ROUTER " dev lo &&"
          " echo 1 >/proc/sys/net/ipv4/ip_forward");
     network_repair();
     cluster_create(1);
     for (const char *name = "abcd"; *name != '\0'; name++)
-        machine_create(node_named(*name));
+        machine_create(node_named(*name), prefix);
     etcd_start();
     cluster_spawn("abc");
     cluster_settle("abc");
@@ -94,9 +94,9 @@ static struct node *wait_for_eviction(void) {
     return status_chains_with(a, b) < status_chains_with(a, c) ? b : c;
 }
 
-/* The clients of c can still reach it, and it does not learn of its eviction. */
+/* Clients can still reach c, which does not learn of its eviction. */
 static void test_isolated_node_serves_no_old_value(void) {
-    network_start();
+    network_start("");
     put(a, "/key", "old");
     load_start("ab");
     MUST("nft 'add rule ip router forward ip saddr %s drop;"
@@ -123,7 +123,7 @@ static void test_isolated_node_serves_no_old_value(void) {
 static void check_broken_link(const char *statement, bool is_both_ways) {
     enum { SEVERAL_RETRIES_MS = 2500 };
 
-    network_start();
+    network_start("");
     put(a, "/key", "old");
     load_start("a");
     network_break(b, c, statement);
@@ -162,13 +162,15 @@ static void test_link_resets_connections(void) {
 
 /* A wrong MTU does this. Heartbeats get through, but a view does not. */
 static void test_link_drops_large_packets(void) {
-    network_start();
+    network_start("");
     load_start("a");
     network_break(b, c, "ip length gt 1000 drop");
     network_break(c, b, "ip length gt 1000 drop");
-    FILE *writer = request_begin(a, "PUT /key", "", text("%3000s", ""));
+
+    /* The link lasts until a value meets a chain in which b is next to c. */
+    for (int i = 0; i < 30; i++)
+        http_status(a->port, text("PUT /%d", i), text("%3000s", ""));
     wait_for_eviction();
-    fclose(writer);
     bulk_put(a, 100, 3000);
     load_finish(FAILOVER);
 }
@@ -177,7 +179,7 @@ static void test_link_drops_large_packets(void) {
 
 /* Heartbeats and the writes of clients must not queue behind the old data. */
 static void test_join_over_100_mbit_goes_unnoticed(void) {
-    network_start();
+    network_start(PLAIN_SERVER);
     bulk_put(a, 6, 8 * MIB);
     bulk_put(a, 300, 60000);
     load_start("abc");
@@ -194,7 +196,7 @@ static void test_join_over_100_mbit_goes_unnoticed(void) {
 static void test_half_refilled_nodes_do_not_evict_the_complete_one(void) {
     enum { VALUES = 500, LEN = 16000, LONGER_THAN_A_FAILOVER_MS = 3000 };
 
-    network_start();
+    network_start("");
     bulk_put(a, VALUES, LEN);
     load_start("a");
     cluster_kill("bc");
