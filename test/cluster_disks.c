@@ -124,8 +124,8 @@ static int disk_fill(FILE *connection) {
     }
 }
 
-/* Only c has a small disk. The others must refuse writes on its behalf. */
-static void test_deletes_free_the_full_disk_of_one_node(void) {
+/* Start etcd, and arrange for c to have a disk of 16 MiB. */
+static void cluster_create_with_small_disk(void) {
     if (shell("mkdir c && unshare -rm mount -t tmpfs none c 2>mount.log") != 0)
         test_skip("this system does not allow `unshare -rm mount`");
     cluster_create(1);
@@ -133,6 +133,24 @@ static void test_deletes_free_the_full_disk_of_one_node(void) {
     c->prefix = "unshare -rm sh -c"
                 " 'mount -t tmpfs -o size=16m none c && exec \"$@\"' sh";
     etcd_start();
+}
+
+/* If the node went on copying until a write failed, it would have to exit. So
+ * would all nodes that take over from a decommissioned one on tight disks. */
+static void test_new_node_takes_only_what_fits(void) {
+    cluster_create_with_small_disk();
+    cluster_spawn("ab");
+    cluster_settle("ab");
+    bulk_put(a, 400, 60000);
+    cluster_spawn("c");
+    WAIT_UNTIL(node_logged(a, "c retires") > 0);
+    assert_in_range(status_chains_with(c, c), 1, PARTITIONS - 1);
+    bulk_expect(c, 400, 60000);
+}
+
+/* Only c has a small disk. The others must refuse writes on its behalf. */
+static void test_deletes_free_the_full_disk_of_one_node(void) {
+    cluster_create_with_small_disk();
     cluster_spawn("abc");
     cluster_settle("abc");
     load_start("ab");
@@ -237,6 +255,7 @@ int main(void) {
         TEST(test_node_with_a_slow_disk_stays_out),
         TEST(test_node_with_a_disk_error_exits),
         TEST(test_corrupt_head_does_not_erase_the_tail),
+        TEST(test_new_node_takes_only_what_fits),
         TEST(test_deletes_free_the_full_disk_of_one_node),
         TEST(test_thirty_clients_transfer_the_largest_values),
     };
