@@ -79,7 +79,7 @@ static void choose_settings(const struct script *script) {
     settings.think_time = PICK(500, 1000, 2000) * MS;
     if (script != NULL) {
         settings.node_count = script->node_count;
-        settings.network_delay = PICK(300, 3000);
+        settings.network_delay = PICK(300, 3000, 15000);
         settings.sync_delay = PICK(1, 20) * MS;
         return;
     }

@@ -29,7 +29,7 @@ catch() {
     plant "$directory/estoraje.c" "$@" || return 1
     test/sim/build.sh "$directory/estoraje.c" "$directory" -O1 -DNDEBUG ||
         return 1
-    RUNS=${RUNS:-10000} FAILURES=1 "$simulation" "$directory/server.so" \
+    RUNS=${RUNS:-30000} FAILURES=1 "$simulation" "$directory/server.so" \
         >"$directory/output" 2>&1
 
     # A crash would show nothing about the simulation's checks.
