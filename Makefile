@@ -78,6 +78,22 @@ $(SIM)/server.so: $(PROGRAM) test/sim/server.[ch] test/sim/build.sh
 	CC='$(CC)' test/sim/build.sh estoraje.c $(@D) -O2 $(SIM_CHECKS)
 .PHONY: sim mutants puzzle puzzle-hint puzzle-new
 
+# ---- Fuzzing. Older sanitizers crash under address space randomization.
+
+FUZZ_SECONDS ?= 10
+NO_ASLR = $(shell setarch -R true 2>/dev/null && echo setarch -R)
+
+fuzz: fuzz-http fuzz-peer fuzz-view fuzz-log fuzz-etcd ## Fuzz the node's inputs (FUZZ_SECONDS=)
+fuzz-%: build/fuzz/fuzz
+	@mkdir -p build/fuzz/$*
+	@TARGET=$* $(NO_ASLR) $< -max_total_time=$(FUZZ_SECONDS) -timeout=30 -max_len=256 \
+	    -len_control=0 -artifact_prefix=build/fuzz/$*- build/fuzz/$* 2>build/fuzz/$*.txt \
+	    && echo "$*: $$(tail -n 1 build/fuzz/$*.txt)" || { tail -n 80 build/fuzz/$*.txt; false; }
+build/fuzz/fuzz: test/fuzz/fuzz.c $(PROGRAM)
+	@CC=clang test/need.sh clang:clang sanitizer/asan_interface.h:libclang-rt-dev
+	@mkdir -p $(@D)
+	clang $(ALWAYS) -g $(SANITIZE) -fsanitize=fuzzer -o $@ $<
+
 # ---- The benchmark. bench/bench.sh describes its settings.
 
 bench: estoraje build/baseline ## Measure with wrk (CASES=..., URL=...)
