@@ -10,6 +10,7 @@ ALWAYS   = -std=c11 -pthread -pedantic -Wall -Wextra -Wshadow -Wconversion
 COMPILE  = $(CC) $(ALWAYS) $(CPPFLAGS) $(CFLAGS) $(LDFLAGS)
 SANITIZE = -O1 -fsanitize=address,undefined -fno-sanitize-recover=all
 PROGRAM  = estoraje.c ring.c ring.h
+BASICS   = $(firstword $(CC)):gcc stdio.h:libc6-dev etcd:etcd-server curl:curl
 
 estoraje: $(PROGRAM) ## Build ./estoraje (the default target)
 	$(COMPILE) -o $@ estoraje.c ring.c
@@ -30,7 +31,7 @@ test-readme: programs ## Run the commands in README.md as they are written
 	@test/need.sh etcdctl:etcd-client ip:iproute2 haproxy:haproxy nginx:nginx \
 	    ccache:ccache chromium:chromium && test/readme.sh
 programs:
-	@test/need.sh $(firstword $(CC)):gcc stdio.h:libc6-dev etcd:etcd-server curl:curl
+	@test/need.sh $(BASICS)
 	@$(MAKE) -s estoraje
 .PHONY: start status stop tour test-readme programs
 
@@ -52,7 +53,7 @@ export ESTORAJE_PLAIN = $(if $(filter file,$(origin ESTORAJE)),$(CURDIR)/estoraj
 build/estoraje-%: $(PROGRAM) | build/faults.so
 	$(COMPILE) $(SANITIZE) -o $@ estoraje.c ring.c
 build/faults.so: test/faults.c
-	@test/need.sh cmocka.h:libcmocka-dev curl:curl etcd:etcd-server etcdctl:etcd-client \
+	@test/need.sh $(BASICS) cmocka.h:libcmocka-dev etcdctl:etcd-client \
 	    jq:jq $(if $(wildcard /proc/self/ns),tc:iproute2 nft:nftables)
 	@mkdir -p build/test
 	$(COMPILE) -shared -fPIC -o $@ $< -ldl
