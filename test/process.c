@@ -6,6 +6,7 @@
 #include "harness.h"
 
 #include <fcntl.h>
+#include <sys/socket.h>
 #include <sys/stat.h>
 #include <termios.h>
 #include <time.h>
@@ -40,6 +41,8 @@ static void bad_command_line_is_named_and_changes_nothing(void) {
         {"-port -1", "-port"},
         {"-port 80x", "-port"},
         {"-peerPort 99999999999999999999", "-peerPort"},
+        {"-etcd http://127.0.0.1:1 -port 7 -peerPort 7", "-peerPort"},
+        {"-etcd http://127.0.0.1:1/x,http://127.0.0.1:2/y", "different keys"},
         {"-sync often", "-sync"},
         {"-name 'a\"b'", "-name"},
         {text("-name %s", repeated('n', 1000)), "-name"},
@@ -287,6 +290,14 @@ static void starting_node_holds_requests_until_it_can_serve(void) {
     FILE *early = http_connect(node->port);
     http_send(early, "GET /key", "", NULL, 0);
     assert_false(http_has_input(early, 300));
+
+    /* A client that gives up may write a newer value through another node, so
+     * its request must not be applied later. */
+    FILE *impatient = http_connect(node->port);
+    http_send(impatient, "PUT /key", "", "2", 1);
+    shutdown(fileno(impatient), SHUT_WR);
+    assert_int_equal(http_receive(impatient, false).status, 503);
+
     node_fault(node, "hanging-sync", false);
     assert_string_equal(http_receive(early, false).body, "1");
 }

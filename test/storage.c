@@ -345,6 +345,32 @@ static void overwritten_and_deleted_values_give_their_space_back(void) {
     WAIT_UNTIL(logs_size() < MIB);
 }
 
+/* The node is paused while the requests queue up, so that each iteration of its
+ * event loop then appends a record for every client. */
+static void compaction_keeps_up_with_many_writers(void) {
+    enum { CLIENTS = 400, WRITES = 300, VALUE_LEN = 150 };
+    struct node *node = node_run("-sync second");
+    const char *value = repeated('v', VALUE_LEN);
+    FILE *clients[CLIENTS];
+
+    for (int i = 0; i < CLIENTS; i++)
+        clients[i] = http_connect(node->port);
+    kill(node->pid, SIGSTOP);
+    for (int i = 0; i < CLIENTS; i++)
+        for (int j = 0; j < WRITES; j++)
+            http_send(clients[i], "PUT /hot", "", value, VALUE_LEN);
+    kill(node->pid, SIGCONT);
+
+    /* Some log must shrink while the writes are still going on. */
+    for (int j = 0; j < WRITES - 20; j++)
+        response_free(http_receive(clients[0], false));
+    assert_int_equal(shell("test $(cat a/*.log | wc -c) -lt %d",
+                           CLIENTS * (WRITES - 20) * VALUE_LEN),
+                     0);
+    for (int i = 0; i < CLIENTS; i++)
+        fclose(clients[i]);
+}
+
 /* ---- A full disk */
 
 /* Return a running node whose directory is on a small tmpfs. The tmpfs belongs
@@ -514,6 +540,7 @@ int main(void) {
         TEST(files_that_do_not_belong_are_refused),
         TEST(directory_of_an_earlier_format_is_refused),
         TEST(overwritten_and_deleted_values_give_their_space_back),
+        TEST(compaction_keeps_up_with_many_writers),
         TEST(deletes_work_on_a_disk_that_is_full_of_long_keys),
         TEST(full_disk_serves_reads_and_survives_a_crash),
         TEST(expiry_empties_a_full_disk),
