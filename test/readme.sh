@@ -141,6 +141,13 @@ test_lock() {
     wait $holder
     run prints 143 echo $?
     run prints thief curl -s localhost:8000/lock
+
+    # Losing the lock is a failure even if the command exits with 0. The pipe
+    # closes in time only if the command's child has been stopped too.
+    run curl -f -X DELETE localhost:8000/lock
+    run prints 1 timeout 20 sh -c 'out=$(sh with-lock localhost:8000/lock sh -c \
+        "trap \"exit 0\" TERM; curl -sX DELETE localhost:8000/lock; sleep 60 & wait" \
+        2>/dev/null); echo $?'
 }
 
 change_config() {
@@ -446,8 +453,7 @@ test_accepting_loss() {
     eventually status_has a '"view"'
     destroy "b c"
     rebuild_etcd "b c"
-    on a "rm -r backup; $(block "$BACKUP" 1)"
-    on b 'cp -r ../a/backup /var/lib/estoraje'
+    on b 'mkdir /var/lib/estoraje; cp ../a/var/estoraje/*.log /var/lib/estoraje'
     start_node "b c"
     on a "$(block "Repairing nodes")"
     expect_all_keys "a b c"
