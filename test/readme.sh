@@ -144,9 +144,8 @@ test_lock() {
 
     # Losing the lock is a failure even if the command exits with 0. The pipe
     # closes in time only if the command's child has been stopped too.
-    run curl -f -X DELETE localhost:8000/lock
-    run prints 1 timeout 20 sh -c 'out=$(sh with-lock localhost:8000/lock sh -c \
-        "trap \"exit 0\" TERM; curl -sX DELETE localhost:8000/lock; sleep 60 & wait" \
+    run prints 1 timeout 20 sh -c 'out=$(sh with-lock localhost:8000/lost sh -c \
+        "trap \"exit 0\" TERM; curl -sX DELETE localhost:8000/lost; sleep 60 & wait" \
         2>/dev/null); echo $?'
 }
 
