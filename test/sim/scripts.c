@@ -42,6 +42,7 @@ static struct machine *choose_victim(void) {
 static void lasting_fault(void) {
     struct machine *m = choose_victim();
     int64_t until = now + 6 * SECOND;
+    uint32_t number_before = newest.number;
 
     pause_until = now + 3 * SECOND;
     switch (random_below(6)) {
@@ -75,7 +76,9 @@ static void lasting_fault(void) {
     sleep_for(until - now - 1500 * MS);
     uint32_t number = newest.number;
     sleep_for(1400 * MS);
-    if (newest.number != number)
+
+    /* A hung disk is noticed only after a write, so its view may be late. */
+    if (newest.number != number && newest.number > number_before + 1)
         fail("the view keeps changing: %s", view_text(&newest));
 }
 
