@@ -166,6 +166,19 @@ int sim_ftruncate(int fd, off_t size) {
     return 0;
 }
 
+/* Tell the checker which values a log has. A bit that we have flipped is our
+ * own fault, so the value that it has hit counts as well. */
+static void report_durable(struct file *file) {
+    struct contents *contents = &file->durable;
+
+    history_on_durable(contents->bytes, contents->size);
+    if (file->corrupt_end == 0 || file->corrupt_end > contents->size)
+        return;
+    contents->bytes[file->corrupt_end - 1] ^= 4;
+    history_on_durable(contents->bytes, contents->size);
+    contents->bytes[file->corrupt_end - 1] ^= 4;
+}
+
 /* Make a file durable, or the directory if `file` is NULL. */
 static void flush(struct disk *disk, struct file *file) {
     if (file != NULL) {
@@ -180,8 +193,7 @@ static void flush(struct disk *disk, struct file *file) {
             e->durable = e->cached;
         bool has_changed = e->durable != NULL && (is_new || e->durable == file);
         if (has_changed && strstr(e->name, ".log") != NULL)
-            history_on_durable(e->durable->durable.bytes,
-                               e->durable->durable.size);
+            report_durable(e->durable);
     }
 }
 
