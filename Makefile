@@ -42,6 +42,8 @@ ESTORAJE ?= build/estoraje-$(firstword $(shell echo '$(CC) $(SANITIZE)' | cksum)
 TESTS := $(patsubst %.c,build/%,$(shell grep -l 'return tests_run' test/*.c))
 
 test: ## Run all tests (or one program: make test-http ONLY='*chunk*')
+	@test -e /proc/self/fd || { echo 'The tests need Linux with /proc.' \
+	    'In a chroot, run: mount -t proc proc /proc'; exit 1; }
 	@$(MAKE) -s -j2 $(ESTORAJE) $(TESTS)
 	@ESTORAJE=$(ESTORAJE) test/run.sh $(TESTS) sim
 test-%: $(ESTORAJE) build/test/%
