@@ -65,7 +65,7 @@ static void steps_run(const struct step *steps) {
 /* ---- Keys and values */
 
 /* clang-format off */
-static void values_are_created_replaced_and_deleted(void) {
+TEST_CASE(values_are_created_replaced_and_deleted) {
     STEPS({"GET /key", "", 404, ""},
           {"HEAD /key", "", 404},
           {"DELETE /key", "", 404, ""},
@@ -82,7 +82,7 @@ static void values_are_created_replaced_and_deleted(void) {
           {"POST /key", "", 201, "two"});
 }
 
-static void keys_are_percent_decoded_once(void) {
+TEST_CASE(keys_are_percent_decoded_once) {
     STEPS({"PUT /a%2f%4A%4b%3F", "", 201, "1"},
           {"GET /a/JK%3f", "", 200, "1"},
           {"GET /a/JK?", "", 404},
@@ -107,7 +107,7 @@ static void keys_are_percent_decoded_once(void) {
           {"PUT /i%+4", "", 400, "7"});
 }
 
-static void keys_have_up_to_1024_bytes_when_decoded(void) {
+TEST_CASE(keys_have_up_to_1024_bytes_when_decoded) {
     const char *start = repeated('k', 1023);
 
     STEPS({text("PUT /%sk", start), "", 201, "1"},
@@ -116,7 +116,7 @@ static void keys_have_up_to_1024_bytes_when_decoded(void) {
           {text("PUT /%skk", start), "", 414, "2"});
 }
 
-static void only_the_paths_of_the_server_are_reserved(void) {
+TEST_CASE(only_the_paths_of_the_server_are_reserved) {
     STEPS({"PUT /", "", 403, "1"},
           {"PUT /?list", "", 403, "1"},
           {"DELETE /", "", 403},
@@ -139,7 +139,7 @@ static void only_the_paths_of_the_server_are_reserved(void) {
           {"GET /_ready%00", "", 200, "2"});
 }
 
-static void content_type_is_stored(void) {
+TEST_CASE(content_type_is_stored) {
     const char *no_type = TYPE("application/octet-stream");
     const char *longest = text(TYPE("x/%s"), repeated('y', 253));
 
@@ -156,7 +156,7 @@ static void content_type_is_stored(void) {
           {"GET /key", "", 200, "4", no_type});
 }
 
-static void web_pages_may_read_but_not_write(void) {
+TEST_CASE(web_pages_may_read_but_not_write) {
     const char *origin = "Origin: https://example.com\r\n";
 
     STEPS({"PUT /key", "", 201, "1"},
@@ -169,7 +169,7 @@ static void web_pages_may_read_but_not_write(void) {
 
 /* ---- Preconditions */
 
-static void reads_check_their_preconditions(void) {
+TEST_CASE(reads_check_their_preconditions) {
     STEPS({"GET /key", IF_NONE_MATCH("*"), 404},
           {"PUT /key", "", 201, "1"},
           {"GET /key", IF_NONE_MATCH("*"), 304, "", "ETag: ETAG\r\n"},
@@ -183,7 +183,7 @@ static void reads_check_their_preconditions(void) {
           {"GET /key", IF_MATCH("\"x\"") IF_NONE_MATCH("*"), 412});
 }
 
-static void writes_check_their_preconditions(void) {
+TEST_CASE(writes_check_their_preconditions) {
     STEPS({"PUT /key", IF_MATCH("*"), 412, "1"},
           {"PUT /key", IF_NONE_MATCH("*"), 201, "2"},
           {"PUT /key", IF_NONE_MATCH("*"), 412, "3"},
@@ -202,7 +202,7 @@ static void writes_check_their_preconditions(void) {
           {"GET /key", "", 404});
 }
 
-static void ttl_is_checked_and_reported(void) {
+TEST_CASE(ttl_is_checked_and_reported) {
     STEPS({"PUT /key", TTL("0"), 400, "1"},
           {"PUT /key", TTL("-1"), 400, "1"},
           {"PUT /key", TTL("+1"), 400, "1"},
@@ -219,7 +219,7 @@ static void ttl_is_checked_and_reported(void) {
 }
 
 /* A wait of 60 seconds is longer than the client's patience. */
-static void read_with_news_does_not_wait(void) {
+TEST_CASE(read_with_news_does_not_wait) {
     STEPS({"GET /key?wait=", "", 400},
           {"GET /key?wait=61", "", 400},
           {"GET /key?wait=-1", "", 400},
@@ -234,7 +234,7 @@ static void read_with_news_does_not_wait(void) {
           {"GET /key?wait=0", IF_NONE_MATCH("ETAG"), 304});
 }
 
-static void listing_matches_a_decoded_prefix(void) {
+TEST_CASE(listing_matches_a_decoded_prefix) {
     STEPS({"PUT /my%20photos/1", "", 201, "1"},
           {"PUT /not/my%20photos/2", "", 201, "1"},
           {"PUT /my+photos/3", "", 201, "1"},
@@ -258,7 +258,7 @@ static char *put(int port, const char *key, const char *headers) {
     return response_header(response, "ETag");
 }
 
-static void one_of_many_simultaneous_swaps_succeeds(void) {
+TEST_CASE(one_of_many_simultaneous_swaps_succeeds) {
     int port = node_run("")->port;
     const char *condition = text(IF_MATCH("%s"), put(port, "key", ""));
 
@@ -266,7 +266,7 @@ static void one_of_many_simultaneous_swaps_succeeds(void) {
 }
 
 /* The value never changes, and the ETags get more significant digits. */
-static void etags_increase_across_deletes_and_crashes(void) {
+TEST_CASE(etags_increase_across_deletes_and_crashes) {
     struct node *node = node_run("-sync second");
     const char *previous = "";
 
@@ -298,7 +298,7 @@ static bool has_expired(int port, const char *line) {
     return response.status == 404;
 }
 
-static void latest_write_decides_when_a_key_expires(void) {
+TEST_CASE(latest_write_decides_when_a_key_expires) {
     int port = node_run("")->port;
 
     put(port, "permanent", TTL("1"));
@@ -318,7 +318,7 @@ static void latest_write_decides_when_a_key_expires(void) {
     http_expect(port, "PUT /shortened", IF_NONE_MATCH("*"), "1", 201);
 }
 
-static void keys_expire_while_the_node_is_down(void) {
+TEST_CASE(keys_expire_while_the_node_is_down) {
     struct node *node = node_run("-sync second");
 
     assert_int_equal(
@@ -343,7 +343,7 @@ static FILE *waiter_start(int port, const char *headers) {
     return connection;
 }
 
-static void waiters_wake_when_their_condition_ends(void) {
+TEST_CASE(waiters_wake_when_their_condition_ends) {
     int port = node_run("")->port;
     char *large = repeated('x', MIB);
     FILE *appears = waiter_start(port, "");
@@ -365,7 +365,7 @@ static void waiters_wake_when_their_condition_ends(void) {
     http_expect(port, "GET /key?wait=60", IF_NONE_MATCH("*"), NULL, 404);
 }
 
-static void wait_ends_when_the_time_is_up(void) {
+TEST_CASE(wait_ends_when_the_time_is_up) {
     int port = node_run("")->port;
     FILE *unchanged = http_connect(port);
 
@@ -378,7 +378,7 @@ static void wait_ends_when_the_time_is_up(void) {
 }
 
 /* A node cannot tell a client that has gone from one that has half-closed. */
-static void waiters_that_leave_are_forgotten(void) {
+TEST_CASE(waiters_that_leave_are_forgotten) {
     struct node *node = node_run("");
     FILE *closes = waiter_start(node->port, "");
     FILE *resets = waiter_start(node->port, "");
@@ -395,7 +395,7 @@ static void waiters_that_leave_are_forgotten(void) {
 /* ---- Listings */
 
 /* curl removes dot segments from a URL, and expands brackets and braces. */
-static void curl_can_read_each_listed_key(void) {
+TEST_CASE(curl_can_read_each_listed_key) {
     const char *const keys[] = {
         "plain",      "a%20b",     "%00",      "%FF%FE",  "100%25", "%3Fa=b",
         "%23x",       "a+b",       "~-._",     "a//b",    "end/",   "%2Fetc",
@@ -450,7 +450,7 @@ static FILE *listing_start(int port, const char *version) {
     return connection;
 }
 
-static void listing_has_each_key_once_despite_writes(void) {
+TEST_CASE(listing_has_each_key_once_despite_writes) {
     int port = node_run("-sync second")->port;
 
     long_keys_write(port, "PUT", 's', 201);
@@ -469,7 +469,7 @@ static void listing_has_each_key_once_despite_writes(void) {
 }
 
 /* HTTP/1.0 has no chunks, so only a reset can show that the rest is missing. */
-static void listing_that_breaks_off_looks_broken(void) {
+TEST_CASE(listing_that_breaks_off_looks_broken) {
     struct node *node = node_run("-sync second");
 
     long_keys_write(node->port, "PUT", 's', 201);
@@ -497,7 +497,7 @@ static char *json_get(int port, const char *line) {
     return json;
 }
 
-static void node_describes_itself(void) {
+TEST_CASE(node_describes_itself) {
     int port = node_run("")->port;
     const char *chains = "[\"a\"]";
     const char *status = json_get(port, "GET /_cluster_status");
@@ -534,7 +534,7 @@ static long metric_get(int port, const char *wanted) {
     return atol(strchr(found, ' '));
 }
 
-static void metrics_follow_what_happens(void) {
+TEST_CASE(metrics_follow_what_happens) {
     int port = node_run("")->port;
 
     http_expect(port, "PUT /key", "", repeated('v', 5000), 201);
@@ -545,31 +545,5 @@ static void metrics_follow_what_happens(void) {
 }
 
 int main(void) {
-    const struct test tests[] = {
-        TEST(values_are_created_replaced_and_deleted),
-        TEST(keys_are_percent_decoded_once),
-        TEST(keys_have_up_to_1024_bytes_when_decoded),
-        TEST(only_the_paths_of_the_server_are_reserved),
-        TEST(content_type_is_stored),
-        TEST(web_pages_may_read_but_not_write),
-        TEST(reads_check_their_preconditions),
-        TEST(writes_check_their_preconditions),
-        TEST(ttl_is_checked_and_reported),
-        TEST(read_with_news_does_not_wait),
-        TEST(listing_matches_a_decoded_prefix),
-        TEST(one_of_many_simultaneous_swaps_succeeds),
-        TEST(etags_increase_across_deletes_and_crashes),
-        TEST(latest_write_decides_when_a_key_expires),
-        TEST(keys_expire_while_the_node_is_down),
-        TEST(waiters_wake_when_their_condition_ends),
-        TEST(wait_ends_when_the_time_is_up),
-        TEST(waiters_that_leave_are_forgotten),
-        TEST(curl_can_read_each_listed_key),
-        TEST(listing_has_each_key_once_despite_writes),
-        TEST(listing_that_breaks_off_looks_broken),
-        TEST(node_describes_itself),
-        TEST(metrics_follow_what_happens),
-    };
-
-    return tests_run(tests, COUNT(tests));
+    return tests_run_registered();
 }

@@ -9,6 +9,7 @@
 #include "harness.h"
 
 #include <arpa/inet.h>
+#include <assert.h>
 #include <fcntl.h>
 #include <netinet/tcp.h>
 #include <poll.h>
@@ -22,6 +23,7 @@
 #define PORTS_MAX     256
 #define NODE_LIMIT    64
 #define FDS_MAX       1024
+#define TESTS_MAX     64
 
 /* These ports are below the ones that kernels give to outgoing connections. */
 #define PORT_FIRST 12000
@@ -609,6 +611,18 @@ void test_skip(const char *reason) {
     sandbox.has_failed = false;
     print_message("Skipped because %s.\n", reason);
     skip();
+}
+
+static struct test registered[TESTS_MAX];
+static size_t registered_count;
+
+void test_register(struct test test) {
+    assert(registered_count < TESTS_MAX);
+    registered[registered_count++] = test;
+}
+
+int tests_run_registered(void) {
+    return tests_run(registered, registered_count);
 }
 
 int tests_run(const struct test *tests, size_t count) {

@@ -41,7 +41,7 @@
 /* How long anything may take. It is generous, because machines are busy. */
 #define PATIENCE_MS 30000
 
-/* ---- Tests. main() passes an array of TEST(function) to tests_run(). */
+/* ---- Tests */
 
 struct test {
     const char *name;
@@ -52,7 +52,18 @@ struct test {
 #define TEST(function) {#function, function}
 /* clang-format on */
 
+/* Define a test, and register it before main() begins. The body follows. */
+#define TEST_CASE(name)                                              \
+    static void name(void);                                          \
+    __attribute__((constructor)) static void name##_register(void) { \
+        test_register((struct test)TEST(name));                      \
+    }                                                                \
+    static void name(void)
+
+void test_register(struct test test);
+
 /* Run the tests, and return the program's exit code. */
+int tests_run_registered(void);
 int tests_run(const struct test *tests, size_t count);
 
 /* End the current test as skipped, and say why. */

@@ -77,7 +77,7 @@ static void expect_rejected(const char *const *requests, size_t count,
     assert_string_equal(http(node->port, "GET /?list", "", NULL).body, "");
 }
 
-static void malformed_request_lines_are_rejected(void) {
+TEST_CASE(malformed_request_lines_are_rejected) {
     const char *const requests[] = {
         "garbage\r\n\r\n",
         "\x16\x03\x01\x02\x01\xfe\x03\x03\r\n\r\n", /* This resembles TLS. */
@@ -110,7 +110,7 @@ static void malformed_request_lines_are_rejected(void) {
     expect_rejected(requests, COUNT(requests), 400);
 }
 
-static void malformed_headers_are_rejected(void) {
+TEST_CASE(malformed_headers_are_rejected) {
     const char *const requests[] = {
         GET ": a\r\n\r\n",
         GET "X\r\n\r\n",
@@ -141,7 +141,7 @@ static void malformed_headers_are_rejected(void) {
     expect_rejected(requests, COUNT(requests), 400);
 }
 
-static void ambiguous_lengths_are_rejected(void) {
+TEST_CASE(ambiguous_lengths_are_rejected) {
     const char *const requests[] = {
         PUT LENGTH("") "\r\n",
         PUT LENGTH("+1") "\r\n1",
@@ -166,7 +166,7 @@ static void ambiguous_lengths_are_rejected(void) {
     expect_rejected(requests, COUNT(requests), 400);
 }
 
-static void malformed_chunks_are_rejected(void) {
+TEST_CASE(malformed_chunks_are_rejected) {
     const char *const requests[] = {
         CHUNKED_PUT "\r\n1\r\n" LAST_CHUNK,
         CHUNKED_PUT ";a\r\n1\r\n" LAST_CHUNK,
@@ -190,7 +190,7 @@ static void malformed_chunks_are_rejected(void) {
     expect_rejected(requests, COUNT(requests), 400);
 }
 
-static void unknown_methods_and_codings_are_rejected(void) {
+TEST_CASE(unknown_methods_and_codings_are_rejected) {
     const char *const requests[] = {
         "get /key" VERSION "\r\n",
         "G(T /key" VERSION "\r\n",
@@ -209,7 +209,7 @@ static void unknown_methods_and_codings_are_rejected(void) {
     expect_rejected(requests, COUNT(requests), 501);
 }
 
-static void lengths_over_16_mib_are_rejected(void) {
+TEST_CASE(lengths_over_16_mib_are_rejected) {
     const char *const requests[] = {
         PUT LENGTH("16777217") "\r\n1",
         PUT LENGTH("4294967297") "\r\n1",           /* 2^32 + 1 */
@@ -223,7 +223,7 @@ static void lengths_over_16_mib_are_rejected(void) {
     expect_rejected(requests, COUNT(requests), 413);
 }
 
-static void endless_lines_are_rejected(void) {
+TEST_CASE(endless_lines_are_rejected) {
     int port = node_run("")->port;
     const char *fits = repeated('x', 15000);
     const char *endless = repeated('x', 17000);
@@ -279,7 +279,7 @@ static const struct {
 };
 
 /* TCP may cut a request anywhere, so each one is also sent byte by byte. */
-static void valid_requests_work_in_one_piece_or_many(void) {
+TEST_CASE(valid_requests_work_in_one_piece_or_many) {
     int port = node_run("")->port;
     const size_t pieces[] = {MIB, 1};
 
@@ -292,7 +292,7 @@ static void valid_requests_work_in_one_piece_or_many(void) {
     }
 }
 
-static void incomplete_body_stores_nothing(void) {
+TEST_CASE(incomplete_body_stores_nothing) {
     int port = node_run("")->port;
 
     expect_responses(port, PUT LENGTH("3") "\r\n12", MIB, "");
@@ -310,7 +310,7 @@ static void expect_head(FILE *connection, const char *sent, const char *head) {
 }
 
 /* A body after any of these responses would spoil the next status line. */
-static void responses_have_reason_phrases_and_no_stray_bodies(void) {
+TEST_CASE(responses_have_reason_phrases_and_no_stray_bodies) {
     FILE *c = http_connect(node_run("")->port);
 
     expect_head(c, GET "\r\n", "HTTP/1.1 404 Not Found\r\n");
@@ -329,7 +329,7 @@ static void responses_have_reason_phrases_and_no_stray_bodies(void) {
     assert_true(feof(c));
 }
 
-static void only_an_acceptable_request_gets_100_continue(void) {
+TEST_CASE(only_an_acceptable_request_gets_100_continue) {
     int port = node_run("")->port;
     FILE *c = http_connect(port);
 
@@ -345,7 +345,7 @@ static void only_an_acceptable_request_gets_100_continue(void) {
 }
 
 /* Such a client expects the connection to end, unless it is told otherwise. */
-static void http_1_0_client_learns_what_happens_to_its_connection(void) {
+TEST_CASE(http_1_0_client_learns_what_happens_to_its_connection) {
     FILE *c = http_connect(node_run("")->port);
     const char *request = "GET /key HTTP/1.0\r\nConnection: keep-alive\r\n\r\n";
 
@@ -358,20 +358,5 @@ static void http_1_0_client_learns_what_happens_to_its_connection(void) {
 }
 
 int main(void) {
-    const struct test tests[] = {
-        TEST(malformed_request_lines_are_rejected),
-        TEST(malformed_headers_are_rejected),
-        TEST(ambiguous_lengths_are_rejected),
-        TEST(malformed_chunks_are_rejected),
-        TEST(unknown_methods_and_codings_are_rejected),
-        TEST(lengths_over_16_mib_are_rejected),
-        TEST(endless_lines_are_rejected),
-        TEST(valid_requests_work_in_one_piece_or_many),
-        TEST(incomplete_body_stores_nothing),
-        TEST(responses_have_reason_phrases_and_no_stray_bodies),
-        TEST(only_an_acceptable_request_gets_100_continue),
-        TEST(http_1_0_client_learns_what_happens_to_its_connection),
-    };
-
-    return tests_run(tests, COUNT(tests));
+    return tests_run_registered();
 }

@@ -58,7 +58,7 @@ static void expect_share(int load, int total, int count, int percent) {
 }
 
 /* A node heads few partitions, so one more or less is a larger fraction. */
-static void replicas_and_heads_are_balanced(void) {
+TEST_CASE(replicas_and_heads_are_balanced) {
     for (int names = 0; names < NAME_SETS; names++) {
         for (int count = 3; count <= 12; count++) {
             struct cluster cluster = cluster_of_size(count, names);
@@ -72,7 +72,7 @@ static void replicas_and_heads_are_balanced(void) {
     }
 }
 
-static void owners_are_on_as_many_hosts_as_possible(void) {
+TEST_CASE(owners_are_on_as_many_hosts_as_possible) {
     const struct {
         const char *hosts;
         int copies, different_hosts;
@@ -103,7 +103,7 @@ static void owners_are_on_as_many_hosts_as_possible(void) {
 
 /* The new node's share has to move. Even loads cost some more movement, but far
  * less than placing the partitions anew would. */
-static void new_node_moves_few_replicas(void) {
+TEST_CASE(new_node_moves_few_replicas) {
     for (int count = 3; count < 12; count++) {
         int needed = 0;
         int moved = 0;
@@ -126,7 +126,7 @@ static void new_node_moves_few_replicas(void) {
     }
 }
 
-static void placement_depends_on_names_and_not_on_slots(void) {
+TEST_CASE(placement_depends_on_names_and_not_on_slots) {
     struct cluster dense = cluster_of_size(5, 0);
     struct cluster sparse = {0};
 
@@ -144,7 +144,7 @@ static void placement_depends_on_names_and_not_on_slots(void) {
 
 /* The logs depend on the hash, so it must never change. OpenSSL computed these
  * values of SipHash-1-3 for the bytes 0, 1, 2 and so on. */
-static void hash_matches_the_reference(void) {
+TEST_CASE(hash_matches_the_reference) {
     const struct {
         size_t len;
         uint64_t hash;
@@ -162,13 +162,5 @@ static void hash_matches_the_reference(void) {
 }
 
 int main(void) {
-    const struct test tests[] = {
-        TEST(replicas_and_heads_are_balanced),
-        TEST(owners_are_on_as_many_hosts_as_possible),
-        TEST(new_node_moves_few_replicas),
-        TEST(placement_depends_on_names_and_not_on_slots),
-        TEST(hash_matches_the_reference),
-    };
-
-    return tests_run(tests, COUNT(tests));
+    return tests_run_registered();
 }

@@ -29,7 +29,7 @@ static char *expect_exit(const char *flags, int code, const char *reason) {
     return error;
 }
 
-static void bad_command_line_is_named_and_changes_nothing(void) {
+TEST_CASE(bad_command_line_is_named_and_changes_nothing) {
     const char *const cases[][2] = {
         {"-nope", "-nope"},
         {"-nope=1", "-nope"},
@@ -58,7 +58,7 @@ static void bad_command_line_is_named_and_changes_nothing(void) {
     }
 }
 
-static void etcd_with_tls_or_a_password_is_not_supported(void) {
+TEST_CASE(etcd_with_tls_or_a_password_is_not_supported) {
     const char *const flags[] = {"-etcd https://127.0.0.1:1",
                                  "-etcd http://root:hunter2@127.0.0.1:1",
                                  "-etcd=https://root:hunter2@127.0.0.1:1"};
@@ -69,12 +69,12 @@ static void etcd_with_tls_or_a_password_is_not_supported(void) {
 }
 
 /* The other nodes could not connect to such an address. */
-static void wildcard_is_not_a_host(void) {
+TEST_CASE(wildcard_is_not_a_host) {
     expect_exit("-etcd http://127.0.0.1:1 -host 0.0.0.0", 2, "-host");
     expect_exit("-etcd http://127.0.0.1:1 -host ::", 2, "-host");
 }
 
-static void help_and_version_go_to_stdout(void) {
+TEST_CASE(help_and_version_go_to_stdout) {
     const char *const words[] = {"-etcd",     "-name",     "-host", "-listen",
                                  "-peerPort", "-dataPath", "-port", "-sync",
                                  "127.0.0.1", "8000",      "9000",  "always"};
@@ -89,7 +89,7 @@ static void help_and_version_go_to_stdout(void) {
 }
 
 /* A network namespace keeps the default port free. */
-static void program_runs_without_flags(void) {
+TEST_CASE(program_runs_without_flags) {
     if (shell("unshare -rn ip link set lo up 2>/dev/null") != 0)
         test_skip("unshare and ip cannot create a network namespace");
     assert_int_equal(
@@ -103,7 +103,7 @@ static void program_runs_without_flags(void) {
     assert_int_equal(access("data/00.log", F_OK), 0);
 }
 
-static void host_may_be_a_name_or_differ_from_the_listen_address(void) {
+TEST_CASE(host_may_be_a_name_or_differ_from_the_listen_address) {
     const char *const cases[][2] = {
         {"-host=localhost", "localhost"},
         {"-host 192.0.2.1 -listen=127.0.0.1", "192.0.2.1"},
@@ -119,7 +119,7 @@ static void host_may_be_a_name_or_differ_from_the_listen_address(void) {
     }
 }
 
-static void host_may_be_an_ipv6_address(void) {
+TEST_CASE(host_may_be_an_ipv6_address) {
     struct node *node = node_new("a");
 
     if (shell("grep -qs '^0*1 ' /proc/net/if_inet6") != 0)
@@ -131,14 +131,14 @@ static void host_may_be_an_ipv6_address(void) {
 }
 
 /* A node has no authentication, so by default only its machine may reach it. */
-static void node_listens_only_on_its_host(void) {
+TEST_CASE(node_listens_only_on_its_host) {
     int port = node_run("")->port;
 
     assert_int_equal(shell(CURL "-m 1 127.0.0.1:%d", port), 0);
     assert_int_not_equal(shell(CURL "-m 1 127.0.0.2:%d", port), 0);
 }
 
-static void port_or_directory_that_is_unusable_is_named(void) {
+TEST_CASE(port_or_directory_that_is_unusable_is_named) {
     int port = node_run("")->port;
 
     expect_exit(text("-port %d", port), 1, text("%d", port));
@@ -154,7 +154,7 @@ static void port_or_directory_that_is_unusable_is_named(void) {
 
 /* ---- The environment */
 
-static void log_has_the_time_in_utc(void) {
+TEST_CASE(log_has_the_time_in_utc) {
     struct node *node = node_new("a");
     struct tm logged = {0};
 
@@ -177,7 +177,7 @@ static struct node *expect_node_to_work_with(const char *redirection) {
 }
 
 /* If a file or a socket became stderr, the log lines would end up in it. */
-static void standard_descriptors_may_be_closed(void) {
+TEST_CASE(standard_descriptors_may_be_closed) {
     struct node *node = expect_node_to_work_with("<&- >&- 2>&-");
 
     assert_int_equal(shell("test -c /proc/%d/fd/2", (int)node->pid), 0);
@@ -188,7 +188,7 @@ static int pipe_open(void) {
     return open("pipe", O_RDWR | O_NONBLOCK);
 }
 
-static void full_log_pipe_does_not_block_the_node(void) {
+TEST_CASE(full_log_pipe_does_not_block_the_node) {
     int stalled_reader = pipe_open();
 
     while (write(stalled_reader, "x", 1) == 1)
@@ -198,7 +198,7 @@ static void full_log_pipe_does_not_block_the_node(void) {
 }
 
 /* This is what happens when somebody presses Ctrl-S. */
-static void stopped_terminal_does_not_block_the_node(void) {
+TEST_CASE(stopped_terminal_does_not_block_the_node) {
     int keyboard = posix_openpt(O_RDWR | O_NOCTTY);
 
     if (keyboard < 0 || grantpt(keyboard) < 0 || unlockpt(keyboard) < 0)
@@ -210,7 +210,7 @@ static void stopped_terminal_does_not_block_the_node(void) {
     close(keyboard);
 }
 
-static void log_reader_may_exit(void) {
+TEST_CASE(log_reader_may_exit) {
     int reader = pipe_open();
     struct node *node = node_run("2>pipe");
 
@@ -218,7 +218,7 @@ static void log_reader_may_exit(void) {
     node_stop(node);
 }
 
-static void node_under_nohup_ignores_sighup(void) {
+TEST_CASE(node_under_nohup_ignores_sighup) {
     struct node *node = node_new("a");
 
     node->prefix = "nohup";
@@ -230,7 +230,7 @@ static void node_under_nohup_ignores_sighup(void) {
 
 /* A second node stands in for etcd. It stores each POST as a key, which shows
  * that the request has arrived. */
-static void proxy_variables_are_ignored(void) {
+TEST_CASE(proxy_variables_are_ignored) {
     int port = node_run("")->port;
     struct node *node = node_new("b");
 
@@ -244,7 +244,7 @@ static void proxy_variables_are_ignored(void) {
 
 /* The clients beyond the limit must wait, and must not take the descriptors
  * that the node needs for its files. */
-static void low_file_limit_only_delays_clients(void) {
+TEST_CASE(low_file_limit_only_delays_clients) {
     struct node *node = node_new("a");
     FILE *clients[300];
 
@@ -261,7 +261,7 @@ static void low_file_limit_only_delays_clients(void) {
 }
 
 /* By default, SIGXFSZ would end the process without a word. */
-static void file_size_limit_is_a_disk_error_like_any_other(void) {
+TEST_CASE(file_size_limit_is_a_disk_error_like_any_other) {
     struct node *node = node_new("a");
 
     node->prefix = "sh -c 'ulimit -f 1000 && exec \"$@\"' sh";
@@ -276,7 +276,7 @@ static void file_size_limit_is_a_disk_error_like_any_other(void) {
 /* ---- Starting and stopping */
 
 /* A load balancer would pass a 503 on to its client. */
-static void starting_node_holds_requests_until_it_can_serve(void) {
+TEST_CASE(starting_node_holds_requests_until_it_can_serve) {
     struct node *node = node_run("");
 
     http_expect(node->port, "PUT /key", "", "1", 201);
@@ -302,7 +302,7 @@ static void starting_node_holds_requests_until_it_can_serve(void) {
     assert_string_equal(http_receive(early, false).body, "1");
 }
 
-static void node_without_its_etcd_says_so_and_can_be_stopped(void) {
+TEST_CASE(node_without_its_etcd_says_so_and_can_be_stopped) {
     struct node *node = node_new("a");
 
     node->flags = text("-etcd http://127.0.0.1:%d", port_reserve());
@@ -327,7 +327,7 @@ static FILE *upload_start(int port) {
     return connection;
 }
 
-static void stopping_node_answers_the_requests_that_it_has(void) {
+TEST_CASE(stopping_node_answers_the_requests_that_it_has) {
     const int signals[] = {SIGTERM, SIGINT};
     struct node *node = node_run("");
 
@@ -353,7 +353,7 @@ static void stopping_node_answers_the_requests_that_it_has(void) {
     }
 }
 
-static void stalled_client_cannot_keep_a_node_from_stopping(void) {
+TEST_CASE(stalled_client_cannot_keep_a_node_from_stopping) {
     struct node *node = node_run("");
 
     upload_start(node->port);
@@ -363,30 +363,5 @@ static void stalled_client_cannot_keep_a_node_from_stopping(void) {
 }
 
 int main(void) {
-    const struct test tests[] = {
-        TEST(bad_command_line_is_named_and_changes_nothing),
-        TEST(etcd_with_tls_or_a_password_is_not_supported),
-        TEST(wildcard_is_not_a_host),
-        TEST(help_and_version_go_to_stdout),
-        TEST(program_runs_without_flags),
-        TEST(host_may_be_a_name_or_differ_from_the_listen_address),
-        TEST(host_may_be_an_ipv6_address),
-        TEST(node_listens_only_on_its_host),
-        TEST(port_or_directory_that_is_unusable_is_named),
-        TEST(log_has_the_time_in_utc),
-        TEST(standard_descriptors_may_be_closed),
-        TEST(full_log_pipe_does_not_block_the_node),
-        TEST(stopped_terminal_does_not_block_the_node),
-        TEST(log_reader_may_exit),
-        TEST(node_under_nohup_ignores_sighup),
-        TEST(proxy_variables_are_ignored),
-        TEST(low_file_limit_only_delays_clients),
-        TEST(file_size_limit_is_a_disk_error_like_any_other),
-        TEST(starting_node_holds_requests_until_it_can_serve),
-        TEST(node_without_its_etcd_says_so_and_can_be_stopped),
-        TEST(stopping_node_answers_the_requests_that_it_has),
-        TEST(stalled_client_cannot_keep_a_node_from_stopping),
-    };
-
-    return tests_run(tests, COUNT(tests));
+    return tests_run_registered();
 }

@@ -76,7 +76,7 @@ static struct node *node_with_a_key(void) {
 
 /* ---- Recovery */
 
-static void restart_keeps_etag_type_and_deletes(void) {
+TEST_CASE(restart_keeps_etag_type_and_deletes) {
     struct node *node = node_with_a_key();
 
     http_expect(node->port, "PUT /typed", "Content-Type: a/b\r\n", "1", 201);
@@ -94,7 +94,7 @@ static void restart_keeps_etag_type_and_deletes(void) {
 
 /* A power failure leaves the log as it was before a write, then a part of the
  * new record, and then perhaps bytes that were never written. */
-static void torn_write_is_discarded(void) {
+TEST_CASE(torn_write_is_discarded) {
     const struct {
         size_t percent_kept, filler_bytes;
         int filler;
@@ -129,7 +129,7 @@ static void torn_write_is_discarded(void) {
 
 /* Each round kills the node while eight writes are in flight. The values are
  * large enough that compactions are under way too. */
-static void acknowledged_writes_survive_kill(void) {
+TEST_CASE(acknowledged_writes_survive_kill) {
     enum { WRITERS = 8, VALUE_BYTES = 200000 };
     static char value[VALUE_BYTES];
     struct node *node = node_run("");
@@ -190,7 +190,7 @@ static void expect_refusal(struct node *node, const char *name) {
 }
 
 /* Each flip takes one start, so the test samples every third byte. */
-static void no_flipped_bit_gives_a_wrong_value(void) {
+TEST_CASE(no_flipped_bit_gives_a_wrong_value) {
     struct node *node = node_with_a_key();
     const char *path = log_containing("new-value");
     size_t len;
@@ -209,7 +209,7 @@ static void no_flipped_bit_gives_a_wrong_value(void) {
     expect_stored(node, "key", "new-value");
 }
 
-static void corrupt_record_ends_a_node_until_the_loss_is_accepted(void) {
+TEST_CASE(corrupt_record_ends_a_node_until_the_loss_is_accepted) {
     struct node *node = node_with_a_key();
     const char *path = log_containing("new-value");
 
@@ -241,7 +241,7 @@ static void node_end_somehow(struct node *node) {
         node_wait(node);
 }
 
-static void lost_log_is_never_taken_for_an_empty_one(void) {
+TEST_CASE(lost_log_is_never_taken_for_an_empty_one) {
     const char *const losses[] = {"rm", ": >", "truncate -s -20"};
     struct node *node = node_with_a_key();
     const char *path = log_containing("new-value");
@@ -268,7 +268,7 @@ static void lost_log_is_never_taken_for_an_empty_one(void) {
     }
 }
 
-static void loss_can_be_accepted_after_the_start(void) {
+TEST_CASE(loss_can_be_accepted_after_the_start) {
     struct node *node = node_with_a_key();
 
     node_stop(node);
@@ -281,7 +281,7 @@ static void loss_can_be_accepted_after_the_start(void) {
     http_expect(node->port, "GET /key", "", NULL, 404);
 }
 
-static void files_that_do_not_belong_are_refused(void) {
+TEST_CASE(files_that_do_not_belong_are_refused) {
     struct node *node = node_with_a_key();
     struct node *other = node_new("b");
     const char *path = log_containing("new-value");
@@ -305,7 +305,7 @@ static void files_that_do_not_belong_are_refused(void) {
     expect_refusal(node, "a/view");
 }
 
-static void directory_of_an_earlier_format_is_refused(void) {
+TEST_CASE(directory_of_an_earlier_format_is_refused) {
     struct node *node = node_new("a");
 
     shell("mkdir a && echo 'estoraje 4' >a/view && echo records >a/000.log");
@@ -315,7 +315,7 @@ static void directory_of_an_earlier_format_is_refused(void) {
 
 /* ---- Compaction */
 
-static void overwritten_and_deleted_values_give_their_space_back(void) {
+TEST_CASE(overwritten_and_deleted_values_give_their_space_back) {
     struct node *node = node_run("");
     char *value = repeated('v', MIB);
 
@@ -347,7 +347,7 @@ static void overwritten_and_deleted_values_give_their_space_back(void) {
 
 /* The node is paused while the requests queue up, so that each iteration of its
  * event loop then appends a record for every client. */
-static void compaction_keeps_up_with_many_writers(void) {
+TEST_CASE(compaction_keeps_up_with_many_writers) {
     enum { CLIENTS = 400, WRITES = 300, VALUE_LEN = 150 };
     struct node *node = node_run("-sync second");
     const char *value = repeated('v', VALUE_LEN);
@@ -409,7 +409,7 @@ static void expect_space(const struct node *node, int megabytes) {
 }
 
 /* The tombstones of such keys need two thirds of the space of the records. */
-static void deletes_work_on_a_disk_that_is_full_of_long_keys(void) {
+TEST_CASE(deletes_work_on_a_disk_that_is_full_of_long_keys) {
     struct node *node = node_on_small_disk(48);
     const char *key = repeated('k', 195);
     int count = disk_fill(node, key, "", repeated('v', 100));
@@ -418,7 +418,7 @@ static void deletes_work_on_a_disk_that_is_full_of_long_keys(void) {
     expect_space(node, 48);
 }
 
-static void full_disk_serves_reads_and_survives_a_crash(void) {
+TEST_CASE(full_disk_serves_reads_and_survives_a_crash) {
     struct node *node = node_on_small_disk(24);
     int count = disk_fill(node, "key", "", repeated('v', 10000));
 
@@ -430,7 +430,7 @@ static void full_disk_serves_reads_and_survives_a_crash(void) {
     expect_space(node, 24);
 }
 
-static void expiry_empties_a_full_disk(void) {
+TEST_CASE(expiry_empties_a_full_disk) {
     struct node *node = node_on_small_disk(24);
 
     disk_fill(node, "key", "TTL: 3000\r\n", repeated('v', 10000));
@@ -441,7 +441,7 @@ static void expiry_empties_a_full_disk(void) {
     expect_space(node, 24);
 }
 
-static void disk_that_another_program_fills_recovers(void) {
+TEST_CASE(disk_that_another_program_fills_recovers) {
     struct node *node = node_on_small_disk(24);
 
     http_expect(node->port, "PUT /key", "", "1", 201);
@@ -482,20 +482,20 @@ static void expect_fault_to_end_the_node(const char *fault, const char *line) {
     http_expect(node->port, "GET /key", "", NULL, 200);
 }
 
-static void failed_write_ends_the_node(void) {
+TEST_CASE(failed_write_ends_the_node) {
     expect_fault_to_end_the_node("failing-write", "PUT /key");
 }
 
-static void failed_sync_ends_the_node(void) {
+TEST_CASE(failed_sync_ends_the_node) {
     expect_fault_to_end_the_node("failing-sync", "PUT /key");
 }
 
-static void failed_read_ends_the_node(void) {
+TEST_CASE(failed_read_ends_the_node) {
     expect_fault_to_end_the_node("failing-read", "GET /key");
 }
 
 /* Under a quota, a write fails although the disk reports free space. */
-static void quota_gives_507_until_it_is_raised(void) {
+TEST_CASE(quota_gives_507_until_it_is_raised) {
     struct node *node = node_with_fault("no-space", "");
 
     http_expect(node->port, "PUT /key", "", "2", 507);
@@ -505,7 +505,7 @@ static void quota_gives_507_until_it_is_raised(void) {
 }
 
 /* A power failure could still take the new value back, so nobody may see it. */
-static void write_is_invisible_until_it_is_synced(void) {
+TEST_CASE(write_is_invisible_until_it_is_synced) {
     struct node *node = node_with_fault("hanging-sync", "");
     FILE *writer = http_connect(node->port);
     FILE *reader = http_connect(node->port);
@@ -521,7 +521,7 @@ static void write_is_invisible_until_it_is_synced(void) {
     assert_int_equal(http_receive(writer, false).status, 204);
 }
 
-static void sync_second_acknowledges_first_and_syncs_later(void) {
+TEST_CASE(sync_second_acknowledges_first_and_syncs_later) {
     struct node *node = node_with_fault("hanging-sync", "-sync second");
 
     http_expect(node->port, "PUT /key", "", "2", 204);
@@ -529,29 +529,5 @@ static void sync_second_acknowledges_first_and_syncs_later(void) {
 }
 
 int main(void) {
-    const struct test tests[] = {
-        TEST(restart_keeps_etag_type_and_deletes),
-        TEST(torn_write_is_discarded),
-        TEST(acknowledged_writes_survive_kill),
-        TEST(no_flipped_bit_gives_a_wrong_value),
-        TEST(corrupt_record_ends_a_node_until_the_loss_is_accepted),
-        TEST(lost_log_is_never_taken_for_an_empty_one),
-        TEST(loss_can_be_accepted_after_the_start),
-        TEST(files_that_do_not_belong_are_refused),
-        TEST(directory_of_an_earlier_format_is_refused),
-        TEST(overwritten_and_deleted_values_give_their_space_back),
-        TEST(compaction_keeps_up_with_many_writers),
-        TEST(deletes_work_on_a_disk_that_is_full_of_long_keys),
-        TEST(full_disk_serves_reads_and_survives_a_crash),
-        TEST(expiry_empties_a_full_disk),
-        TEST(disk_that_another_program_fills_recovers),
-        TEST(failed_write_ends_the_node),
-        TEST(failed_sync_ends_the_node),
-        TEST(failed_read_ends_the_node),
-        TEST(quota_gives_507_until_it_is_raised),
-        TEST(write_is_invisible_until_it_is_synced),
-        TEST(sync_second_acknowledges_first_and_syncs_later),
-    };
-
-    return tests_run(tests, COUNT(tests));
+    return tests_run_registered();
 }

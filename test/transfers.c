@@ -64,7 +64,7 @@ static bool is_value(struct response response, const char *value, size_t len) {
 /* ---- Large values */
 
 /* The client sends a whole body before it reads. It must still get the 413. */
-static void values_have_up_to_16_mib(void) {
+TEST_CASE(values_have_up_to_16_mib) {
     struct node *node = node_run("");
     FILE *chunked = http_connect(node->port);
 
@@ -84,7 +84,7 @@ static void values_have_up_to_16_mib(void) {
         is_value(http(node->port, "GET /key", "", NULL), noise, VALUE_MAX));
 }
 
-static void head_does_not_read_the_value(void) {
+TEST_CASE(head_does_not_read_the_value) {
     struct node *node = node_run("");
 
     assert_int_equal(upload(node->port, "PUT /key", noise, 4 * MIB), 201);
@@ -123,7 +123,7 @@ static void *client_main(void *argument) {
     return NULL;
 }
 
-static void thirty_clients_transfer_16_mib_each(void) {
+TEST_CASE(thirty_clients_transfer_16_mib_each) {
     struct node *node = node_for_measuring();
     struct client clients[CLIENTS];
 
@@ -143,7 +143,7 @@ static void thirty_clients_transfer_16_mib_each(void) {
 /* ---- Slow clients */
 
 /* The responses add up to 500 MB, so the node has to wait for the client. */
-static void unread_responses_hold_up_nobody_else(void) {
+TEST_CASE(unread_responses_hold_up_nobody_else) {
     enum { REQUESTS = 8000, VALUE_BYTES = 64000 };
     struct node *node = node_run("");
     FILE *greedy = http_connect(node->port);
@@ -172,7 +172,7 @@ static struct node *node_with_fast_clock(void) {
     return node;
 }
 
-static void stalled_clients_are_disconnected_after_a_minute(void) {
+TEST_CASE(stalled_clients_are_disconnected_after_a_minute) {
     const char *const beginnings[] = {
         "", "GET /ke", "GET /key HTTP/1.1\r\n",
         "PUT /key HTTP/1.1\r\nHost: h\r\nContent-Length: 2\r\n\r\n1",
@@ -205,7 +205,7 @@ static void stalled_clients_are_disconnected_after_a_minute(void) {
 
 /* Four stalled transfers take all the memory that is meant for large values.
  * The node must serve others long before the one-minute limit frees it. */
-static void stalled_transfers_give_way_to_others(void) {
+TEST_CASE(stalled_transfers_give_way_to_others) {
     struct node *node = node_run("-sync second");
     int port = node->port;
 
@@ -223,16 +223,7 @@ static void stalled_transfers_give_way_to_others(void) {
 }
 
 int main(void) {
-    const struct test tests[] = {
-        TEST(values_have_up_to_16_mib),
-        TEST(head_does_not_read_the_value),
-        TEST(thirty_clients_transfer_16_mib_each),
-        TEST(unread_responses_hold_up_nobody_else),
-        TEST(stalled_clients_are_disconnected_after_a_minute),
-        TEST(stalled_transfers_give_way_to_others),
-    };
-
     for (size_t i = 0; i < sizeof noise; i++)
         noise[i] = (char)random();
-    return tests_run(tests, COUNT(tests));
+    return tests_run_registered();
 }
