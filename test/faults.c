@@ -6,13 +6,13 @@
  * the node runs. These are the names:
  *
  *     failing-sync, failing-write, failing-read   the call fails with EIO
- *     slow-sync, slow-write, slow-read            the call takes three seconds
- *     hanging-sync, hanging-write, hanging-read   the call waits while it is on
- *     no-space     a write fails with ENOSPC, although the disk reports space
- *     fast-clock   the monotonic clock runs 30 times as fast
- *     future-clock the time of day is an hour later
+ *     hanging-sync, hanging-read                  the call waits while it is on
+ *     slow-sync        a sync takes three seconds
+ *     no-space         a write fails with ENOSPC, although the disk has space
+ *     fast-clock       the monotonic clock runs 30 times as fast
+ *     future-clock     the time of day is an hour later
  *
- * A call that has met a disk fault creates the file $FAULTS.NAME.met.
+ * A call that hangs creates the file $FAULTS.NAME.met.
  */
 #define _GNU_SOURCE    /* For RTLD_NEXT. */
 #undef _FORTIFY_SOURCE /* It would define functions in the headers. */
@@ -37,6 +37,7 @@
 /* Call the function of libc that `name` replaces. */
 #define REAL(name) (__extension__(__typeof__(name) *) dlsym(RTLD_NEXT, #name))
 
+/* Return whether the fault is on, and leave errno alone. */
 static bool is_on(const char *fault) {
     char path[PATH_MAX];
     int saved_errno = errno;
@@ -47,34 +48,28 @@ static bool is_on(const char *fault) {
     return exists;
 }
 
-/* Return whether the fault is on, and if so, let the test know. */
-static bool meets(const char *fault) {
+/* Wait while the fault is on, and let the test know. */
+static void hang_if(const char *fault) {
     char path[PATH_MAX];
 
-    if (!is_on(fault))
-        return false;
     snprintf(path, sizeof path, "%s.%s.met", getenv("FAULTS"), fault);
-    close(open(path, O_WRONLY | O_CREAT, 0644));
-    return true;
+    while (is_on(fault)) {
+        close(creat(path, 0644));
+        usleep(10000);
+    }
 }
 
-/* Delay the caller as the faults demand, and return whether its call fails. */
-static bool disk_fails(const char *slow, const char *hanging,
-                       const char *failing) {
-    if (meets(slow))
-        sleep(SLOW_SECONDS);
-    while (meets(hanging))
-        usleep(10000);
-    if (!meets(failing))
-        return false;
-    errno = EIO;
-    return true;
+/* Return what a call returns when it fails with this error. */
+static int failure(int error) {
+    errno = error;
+    return -1;
 }
 
 int fsync(int fd) {
-    if (disk_fails("slow-sync", "hanging-sync", "failing-sync"))
-        return -1;
-    return REAL(fsync)(fd);
+    if (is_on("slow-sync"))
+        sleep(SLOW_SECONDS);
+    hang_if("hanging-sync");
+    return is_on("failing-sync") ? failure(EIO) : REAL(fsync)(fd);
 }
 
 int fdatasync(int fd) {
@@ -83,18 +78,17 @@ int fdatasync(int fd) {
 
 /* A program that asks for 64-bit offsets calls these two under these names. */
 ssize_t pwrite64(int fd, const void *data, size_t len, off64_t offset) {
-    if (disk_fails("slow-write", "hanging-write", "failing-write"))
-        return -1;
-    if (meets("no-space")) {
-        errno = ENOSPC;
-        return -1;
-    }
+    if (is_on("failing-write"))
+        return failure(EIO);
+    if (is_on("no-space"))
+        return failure(ENOSPC);
     return REAL(pwrite64)(fd, data, len, offset);
 }
 
 ssize_t pread64(int fd, void *data, size_t len, off64_t offset) {
-    if (disk_fails("slow-read", "hanging-read", "failing-read"))
-        return -1;
+    hang_if("hanging-read");
+    if (is_on("failing-read"))
+        return failure(EIO);
     return REAL(pread64)(fd, data, len, offset);
 }
 

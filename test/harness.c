@@ -13,31 +13,23 @@
 #include <fcntl.h>
 #include <netinet/tcp.h>
 #include <poll.h>
-#include <strings.h>
+#include <sys/param.h>
 #include <sys/socket.h>
 #include <sys/time.h>
 #include <sys/wait.h>
 #include <time.h>
 
-#define PROCESSES_MAX 4096
-#define PORTS_MAX     256
-#define NODE_LIMIT    64
-#define FDS_MAX       1024
-#define TESTS_MAX     64
+#define NODE_LIMIT 64
+#define FDS_MAX    1024
+#define TESTS_MAX  64
 
 /* These ports are below the ones that kernels give to outgoing connections. */
 #define PORT_FIRST 12000
 #define PORT_COUNT 20000
 
 static struct sandbox {
-    char *path;
     bool has_failed;
-    pid_t cleaner;
-    int cleaner_pipe;
-    pid_t processes[PROCESSES_MAX];
-    int process_count;
-    int port_locks[PORTS_MAX];
-    int port_count;
+    FILE *cleaner; /* The pipe to the cleaner. */
     struct node nodes[NODE_LIMIT];
     int node_count;
 } sandbox;
@@ -59,22 +51,13 @@ void sleep_ms(int64_t ms) {
     nanosleep(&duration, NULL);
 }
 
-__attribute__((format(printf, 1, 0))) static char *
-text_from_list(const char *format, va_list arguments) {
-    char *result;
-    size_t len;
-    FILE *stream = open_memstream(&result, &len);
-
-    vfprintf(stream, format, arguments);
-    fclose(stream);
-    return result;
-}
-
 char *text(const char *format, ...) {
     va_list arguments;
+    char *result;
 
     va_start(arguments, format);
-    char *result = text_from_list(format, arguments);
+    if (vasprintf(&result, format, arguments) < 0)
+        abort();
     va_end(arguments);
     return result;
 }
@@ -103,9 +86,7 @@ static size_t stream_copy(FILE *from, FILE *to, size_t limit) {
     size_t done = 0;
 
     while (done < limit) {
-        size_t wanted = limit - done;
-        if (wanted > sizeof block)
-            wanted = sizeof block;
+        size_t wanted = MIN(limit - done, sizeof block);
         size_t count = fread(block, 1, wanted, from);
         done += fwrite(block, 1, count, to);
         if (count < wanted)
@@ -153,21 +134,18 @@ static int port_bind(int port, int type) {
     return -1;
 }
 
-/* The UDP port with the same number serves as a lock among test programs. */
+/* The UDP port with the same number serves as a lock among test programs, so
+ * its socket stays open. */
 int port_reserve(void) {
-    assert_true(sandbox.port_count < PORTS_MAX);
     for (int attempt = 0; attempt < PORT_COUNT; attempt++) {
         int port = PORT_FIRST + (int)(random() % PORT_COUNT);
-        int lock = port_bind(port, SOCK_DGRAM);
-        if (lock < 0)
+        if (port_bind(port, SOCK_DGRAM) < 0)
             continue;
         int probe = port_bind(port, SOCK_STREAM);
         if (probe >= 0) {
             close(probe);
-            sandbox.port_locks[sandbox.port_count++] = lock;
             return port;
         }
-        close(lock);
     }
     fail_msg("%s", "there is no free port");
     return -1;
@@ -175,33 +153,23 @@ int port_reserve(void) {
 
 /* ---- Processes */
 
-pid_t process_start(const char *format, ...) {
-    va_list arguments;
-
-    va_start(arguments, format);
-    char *command = text_from_list(format, arguments);
-    va_end(arguments);
-
-    assert_true(sandbox.process_count < PROCESSES_MAX);
+pid_t process_spawn(const char *command) {
     pid_t pid = fork();
+
     assert_true(pid >= 0);
-    if (pid == 0) {
-        /* The cleaner kills the group, and so whatever the command starts. */
-        setsid();
-        pid = getpid();
-        if (write(sandbox.cleaner_pipe, &pid, sizeof pid) < 0)
-            _exit(127);
-        dup2(open("/dev/null", O_RDONLY), STDIN_FILENO);
-        for (int fd = STDERR_FILENO + 1; fd < FDS_MAX; fd++)
-            close(fd);
-        signal(SIGPIPE, SIG_DFL);
-        signal(SIGINT, SIG_DFL);
-        execl("/bin/sh", "sh", "-c", command, (char *)NULL);
-        _exit(127);
-    }
-    sandbox.processes[sandbox.process_count++] = pid;
-    free(command);
-    return pid;
+    if (pid > 0)
+        return pid;
+
+    /* The cleaner kills the group, and so whatever the command starts. */
+    setsid();
+    dprintf(fileno(sandbox.cleaner), "%d\n", (int)getpid());
+    dup2(open("/dev/null", O_RDONLY), STDIN_FILENO);
+    for (int fd = STDERR_FILENO + 1; fd < FDS_MAX; fd++)
+        close(fd);
+    signal(SIGPIPE, SIG_DFL);
+    signal(SIGINT, SIG_DFL);
+    execl("/bin/sh", "sh", "-c", command, (char *)NULL);
+    _exit(127);
 }
 
 /* Return the exit code, or -1 if the process is running. It remains a zombie
@@ -246,8 +214,8 @@ void node_spawn(struct node *node) {
         shell("cat %s >>%s.earlier.log && rm %s", log, name, log);
     if (node->can_have_faults) {
         EXPECT(faults_library != NULL, "build/faults.so is missing");
-        preload = text("env LD_PRELOAD='%s' FAULTS='%s/%s'", faults_library,
-                       sandbox.path, name);
+        preload = text("env LD_PRELOAD='%s' FAULTS=\"$SANDBOX/%s\"",
+                       faults_library, name);
     }
     node->pid = process_start("exec >%s 2>&1; exec %s %s \"$ESTORAJE\" -name %s"
                               " -port %d -peerPort %d -dataPath %s %s",
@@ -273,13 +241,15 @@ struct node *node_run(const char *flags) {
     return node;
 }
 
-/* Wait for the node's end. The only signal that may cause it is `sent`. */
-static int node_wait_for(struct node *node, int sent) {
+/* Send a signal, unless it is 0, and wait for the node's end. No other signal
+ * may be the cause of that. Return the exit code. */
+static int node_end(struct node *node, int signal_number) {
     EXPECT(node->pid != 0, "node %s is not running", node->name);
+    kill(node->pid, signal_number);
     int code = process_wait(node->pid);
 
     node->pid = 0;
-    bool is_orderly = code <= 2 || code == 128 + sent;
+    bool is_orderly = code <= 2 || code == 128 + signal_number;
     EXPECT(is_orderly, "node %s crashed with exit code %d", node->name, code);
     EXPECT(node_logged(node, "Sanitizer") == 0,
            "a sanitizer has reported an error in node %s", node->name);
@@ -287,13 +257,7 @@ static int node_wait_for(struct node *node, int sent) {
 }
 
 int node_wait(struct node *node) {
-    return node_wait_for(node, 0);
-}
-
-static int node_end(struct node *node, int signal_number) {
-    EXPECT(node->pid != 0, "node %s is not running", node->name);
-    kill(node->pid, signal_number);
-    return node_wait_for(node, signal_number);
+    return node_end(node, 0);
 }
 
 void node_stop(struct node *node) {
@@ -376,18 +340,12 @@ bool http_send(FILE *connection, const char *line, const char *headers,
 }
 
 char *response_header(struct response response, const char *name) {
-    size_t len = strlen(name);
+    char label[64];
 
-    for (char *end = strchr(response.head, '\n'); end != NULL;
-         end = strchr(end + 1, '\n')) {
-        const char *line = end + 1;
-        if (strncasecmp(line, name, len) == 0 && line[len] == ':') {
-            const char *value = line + len + 1;
-            value += strspn(value, " ");
-            return strndup(value, strcspn(value, "\r"));
-        }
-    }
-    return strdup("");
+    snprintf(label, sizeof label, "\r\n%s: ", name);
+    const char *found = strcasestr(response.head, label);
+    const char *value = found != NULL ? found + strlen(label) : "";
+    return strndup(value, strcspn(value, "\r"));
 }
 
 /* Copy lines up to an empty one, and return whether that one arrived. */
@@ -538,59 +496,33 @@ static const char *setting(const char *name, const char *fallback) {
     return value != NULL && value[0] != '\0' ? value : fallback;
 }
 
-static void cleaner_main(int from_test) {
-    int count = 0;
-    pid_t pid;
-
-    /* Leave the terminal's process group, so that Ctrl-C does not reach us. */
-    setsid();
-    while (read(from_test, &pid, sizeof pid) == sizeof pid)
-        sandbox.processes[count++] = pid;
-    for (int i = 0; i < count; i++)
-        kill(-sandbox.processes[i], SIGKILL);
-    if (setting("KEEP", NULL) != NULL) {
-        fprintf(stderr, "The sandbox is kept in %s\n", sandbox.path);
-        _exit(0);
-    }
-
-    /* A process that is dying may create a file during the first attempt. */
-    execl("/bin/sh", "sh", "-c",
-          "rm -rf \"$0\" 2>/dev/null || { sleep 1; rm -rf \"$0\"; }",
-          sandbox.path, (char *)NULL);
-    _exit(127);
-}
+/* The cleaner leaves the terminal's session, so that Ctrl-C does not reach it.
+ * A process that is dying may create a file during the first attempt at rm. */
+static const char cleaner_command[] =
+    "exec setsid sh -c '"
+    "for pid in $(cat); do kill -s KILL -- -$pid 2>/dev/null; done;"
+    "[ -z \"$KEEP\" ] || exec echo \"The sandbox is kept in $SANDBOX\" >&2;"
+    "rm -rf \"$SANDBOX\" 2>/dev/null || { sleep 1; rm -rf \"$SANDBOX\"; }'";
 
 static int sandbox_create(void **state) {
-    int ends[2];
+    char *path = text("%s/estoraje-test-XXXXXX", setting("TMPDIR", "/tmp"));
 
     (void)state;
-    sandbox = (struct sandbox){0};
-    sandbox.path = text("%s/estoraje-test-XXXXXX", setting("TMPDIR", "/tmp"));
-    assert_non_null(mkdtemp(sandbox.path));
-    assert_int_equal(chdir(sandbox.path), 0);
-    assert_int_equal(pipe(ends), 0);
-    sandbox.cleaner = fork();
-    assert_true(sandbox.cleaner >= 0);
-    if (sandbox.cleaner == 0) {
-        close(ends[1]);
-        cleaner_main(ends[0]);
-    }
-    close(ends[0]);
-    sandbox.cleaner_pipe = ends[1];
+    assert_non_null(mkdtemp(path));
+    assert_int_equal(chdir(path), 0);
+    setenv("SANDBOX", path, true);
+    sandbox = (struct sandbox){.cleaner = popen(cleaner_command, "w")};
+    assert_non_null(sandbox.cleaner);
     return 0;
 }
 
 static int sandbox_destroy(void **state) {
     (void)state;
     if (sandbox.has_failed)
-        shell("for log in *.log; do [ -f \"$log\" ] || continue;"
-              " echo \"--- $log\"; tail -n 60 \"$log\"; done >&2");
-    close(sandbox.cleaner_pipe);
-    waitpid(sandbox.cleaner, NULL, 0);
-    for (int i = 0; i < sandbox.process_count; i++)
-        waitpid(sandbox.processes[i], NULL, 0);
-    for (int i = 0; i < sandbox.port_count; i++)
-        close(sandbox.port_locks[i]);
+        shell("tail -v -n 60 *.log >&2");
+    pclose(sandbox.cleaner);
+    while (wait(NULL) > 0)
+        continue;
     return 0;
 }
 
@@ -644,12 +576,11 @@ int tests_run(const struct test *tests, size_t count) {
     srandom((unsigned)getpid());
     setvbuf(stdout, NULL, _IOLBF, 0);
 
-    struct CMUnitTest *list = calloc(count, sizeof *list);
+    struct CMUnitTest list[count];
     for (size_t i = 0; i < count; i++)
         list[i] = (struct CMUnitTest){tests[i].name, test_run, sandbox_create,
                                       sandbox_destroy, (void *)&tests[i]};
     cmocka_set_test_filter(setting("ONLY", "*"));
     int failures = _cmocka_run_group_tests("tests", list, count, NULL, NULL);
-    free(list);
     return failures == 0 ? 0 : 1;
 }

@@ -19,7 +19,7 @@
 #ifndef HARNESS_H
 #define HARNESS_H
 
-#define _DEFAULT_SOURCE /* Include this header before any other. */
+#define _GNU_SOURCE /* Include this header before any other. */
 
 #include <errno.h>
 #include <setjmp.h>
@@ -36,7 +36,6 @@
 
 #define COUNT(array) (sizeof(array) / sizeof((array)[0]))
 #define MIB          ((size_t)1 << 20)
-#define PRINTF(n)    __attribute__((__format__(__printf__, n, n + 1)))
 
 /* How long anything may take. It is generous, because machines are busy. */
 #define PATIENCE_MS 30000
@@ -88,7 +87,7 @@ int64_t now_ms(void);
 void sleep_ms(int64_t ms);
 
 /* Return a new string that is formatted as by printf(). */
-PRINTF(1) char *text(const char *format, ...);
+__attribute__((format(printf, 1, 2))) char *text(const char *format, ...);
 
 /* Return a new string of `count` equal bytes. */
 char *repeated(char byte, size_t count);
@@ -105,14 +104,15 @@ char *file_read(const char *path, size_t *len);
 void file_write(const char *path, const void *data, size_t len);
 
 /* Return a TCP port that is unused, and that no other test program will choose
- * before this test ends. */
+ * before this one ends. */
 int port_reserve(void);
 
 /* ---- Processes. An exit code is 128 + N if signal N ended the process. */
 
-/* Start a shell command. Begin it with "exec" if the pid must be that of the
- * program. The command's output should go to a file named *.log. */
-PRINTF(1) pid_t process_start(const char *format, ...);
+/* Start a shell command, given as for printf(). Begin it with "exec" if the pid
+ * must be that of the program. Its output should go to a file named *.log. */
+#define process_start(...) process_spawn(text(__VA_ARGS__))
+pid_t process_spawn(const char *command);
 bool process_is_running(pid_t pid);
 
 /* Wait until the process has ended, and return its exit code. */
