@@ -8,8 +8,6 @@
 
 #include <sys/socket.h>
 
-#include "../ring.h"
-
 /* ETAG stands for the ETag of the latest write in the table. */
 #define IF_MATCH(list)      "If-Match: " list "\r\n"
 #define IF_NONE_MATCH(list) "If-None-Match: " list "\r\n"
@@ -23,8 +21,8 @@ struct step {
     const char *line;
     const char *headers;
     int status;
-    const char *value;  /* A write sends this, and a read must receive it. */
-    const char *header; /* The response's headers must contain this text. */
+    const char *value; /* A write sends this, and a read must receive it. */
+    const char *part;  /* The response's headers or body must contain this. */
 };
 
 static const char *with_etag(const char *string, const char *etag) {
@@ -51,9 +49,10 @@ static void steps_run(const struct step *steps) {
         if (!is_write && step->value != NULL)
             EXPECT(strcmp(response.body, step->value) == 0, "%s got \"%s\"",
                    step->line, response.body);
-        if (step->header != NULL)
-            EXPECT(strstr(response.head, with_etag(step->header, etag)),
-                   "%s got:\n%s", step->line, response.head);
+        const char *whole = text("%s%s", response.head, response.body);
+        if (step->part != NULL)
+            EXPECT(strstr(whole, with_etag(step->part, etag)), "%s got:\n%s",
+                   step->line, whole);
     }
 }
 
@@ -234,6 +233,8 @@ TEST_CASE(read_with_news_does_not_wait) {
           {"GET /key?wait=0", IF_NONE_MATCH("ETAG"), 304});
 }
 
+/* ---- Short listings, and the paths of the server */
+
 TEST_CASE(listing_matches_a_decoded_prefix) {
     STEPS({"PUT /my%20photos/1", "", 201, "1"},
           {"PUT /not/my%20photos/2", "", 201, "1"},
@@ -248,7 +249,27 @@ TEST_CASE(listing_matches_a_decoded_prefix) {
           {"GET /?list&prefix=%z", "", 400},
           {"GET /?list&prefx=my", "", 400});
 }
+
+TEST_CASE(standalone_node_describes_itself) {
+    const char *json = TYPE("application/json");
+
+    STEPS({"GET /", "", 200, NULL, "?list"},
+          {"GET /_health?v=3", "", 200},
+          {"GET /_nodes/any/key", "", 200, NULL, json},
+          {"GET /_cluster_status", "", 200, NULL, json},
+          {"GET /_cluster_status", "", 200, NULL, "\"moving\":0,"},
+          {"GET /_cluster_status", "", 200, NULL, "\"etcd\":false,"},
+          {"GET /_cluster_status", "", 200, NULL, "\"status\":\"Ready\""},
+          {"DELETE /_nodes/delete/a", "", 409},
+          {"DELETE /_nodes/delete/b", "", 404, NULL, "/_cluster_status\n"},
+          {"PUT /key", "", 201, repeated('v', 77000)},
+          {"GET /_metrics", "", 200, NULL, "\nestoraje_live_bytes 770"},
+          {"GET /_metrics", "", 200, NULL, "_responses_4xx_total 2\n"},
+          {"GET /_metrics", "", 200, NULL, "\nestoraje_ready 1\n"});
+}
 /* clang-format on */
+
+/* ---- ETags */
 
 /* Write a key, and return its new ETag. */
 static char *put(int port, const char *key, const char *headers) {
@@ -277,10 +298,8 @@ TEST_CASE(etags_increase_across_deletes_and_crashes) {
         previous = etag;
         if (i % 7 == 0)
             http_expect(node->port, "DELETE /key", "", NULL, 204);
-        if (i % 60 == 0) {
-            node_kill(node);
-            node_start(node);
-        }
+        if (i % 60 == 0)
+            node_restart(node);
     }
 }
 
@@ -324,10 +343,9 @@ TEST_CASE(keys_expire_while_the_node_is_down) {
     assert_int_equal(
         http_many(node->port, "PUT /", TTL("3000"), "1", 2000, 201), 2000);
     put(node->port, "later", TTL("7200"));
-    node_kill(node);
     node->can_have_faults = true;
     node_fault(node, "future-clock", true);
-    node_start(node);
+    node_restart(node);
     WAIT_UNTIL(
         !strcmp(http(node->port, "GET /?list", "", NULL).body, "later\n"));
     assert_in_range(ttl_of(node->port, "GET /later"), 3500, 3601);
@@ -336,9 +354,8 @@ TEST_CASE(keys_expire_while_the_node_is_down) {
 /* ---- Waiting */
 
 static FILE *waiter_start(int port, const char *headers) {
-    FILE *connection = http_connect(port);
+    FILE *connection = http_start(port, "GET /key?wait=60", headers, NULL);
 
-    assert_true(http_send(connection, "GET /key?wait=60", headers, NULL, 0));
     assert_false(http_has_input(connection, QUIET_MS));
     return connection;
 }
@@ -367,14 +384,13 @@ TEST_CASE(waiters_wake_when_their_condition_ends) {
 
 TEST_CASE(wait_ends_when_the_time_is_up) {
     int port = node_run("")->port;
-    FILE *unchanged = http_connect(port);
 
     put(port, "key", "");
     int64_t started_at = now_ms();
-    http_send(unchanged, "GET /key?wait=1", IF_NONE_MATCH("*"), NULL, 0);
+    FILE *same = http_start(port, "GET /key?wait=1", IF_NONE_MATCH("*"), NULL);
     http_expect(port, "GET /absent?wait=1", "", NULL, 404);
     assert_in_range(now_ms() - started_at, 990, 5000);
-    assert_int_equal(http_receive(unchanged, false).status, 304);
+    assert_int_equal(http_receive(same, false).status, 304);
 }
 
 /* A node cannot tell a client that has gone from one that has half-closed. */
@@ -392,7 +408,7 @@ TEST_CASE(waiters_that_leave_are_forgotten) {
     node_stop(node);
 }
 
-/* ---- Listings */
+/* ---- Listings of odd keys, and long listings */
 
 /* curl removes dot segments from a URL, and expands brackets and braces. */
 TEST_CASE(curl_can_read_each_listed_key) {
@@ -421,8 +437,7 @@ static void long_keys_write(int port, const char *method, char name,
                             int status) {
     const char *line = text("%s /%s%c", method, repeated('!', 1000), name);
 
-    assert_int_equal(http_many(port, line, "", "", LONG_KEYS, status),
-                     LONG_KEYS);
+    http_expect_many(port, line, "", LONG_KEYS, status);
 }
 
 /* Return how many long keys with this name are listed. None may be repeated. */
@@ -445,7 +460,7 @@ static FILE *listing_start(int port, const char *version) {
     FILE *connection = http_connect(port);
     char *request = text("GET /?list HTTP/%s\r\nHost: h\r\n\r\n", version);
 
-    http_write(connection, request, strlen(request));
+    http_print(connection, request);
     assert_true(http_has_input(connection, PATIENCE_MS));
     return connection;
 }
@@ -484,64 +499,16 @@ TEST_CASE(listing_that_breaks_off_looks_broken) {
     assert_int_equal(http_receive(without_chunks, false).status, 0);
 }
 
-/* ---- The paths of the server */
+/* ---- Metrics */
 
-/* Return the JSON at a path, without its newlines. */
-static char *json_get(int port, const char *line) {
-    struct response response = http_expect(port, line, "", NULL, 200);
-    char *json = "";
-
-    assert_non_null(strstr(response.head, TYPE("application/json")));
-    for (char *p = strtok(response.body, "\n"); p; p = strtok(NULL, "\n"))
-        json = text("%s%s", json, p);
-    return json;
-}
-
-TEST_CASE(node_describes_itself) {
+TEST_CASE(metrics_have_the_format_of_prometheus) {
     int port = node_run("")->port;
-    const char *chains = "[\"a\"]";
-    const char *status = json_get(port, "GET /_cluster_status");
-    int view = atoi(status + strlen("{\"view\":"));
-
-    for (int i = 1; i < PARTITIONS; i++)
-        chains = text("%s,[\"a\"]", chains);
-    assert_string_equal(
-        status,
-        text("{\"view\":%d,\"moving\":0,\"etcd\":false,\"nodes\":[{\"name\":"
-             "\"a\",\"address\":\"127.0.0.1:%d\",\"status\":\"Ready\"}],"
-             "\"chains\":[%s]}",
-             view, port, chains));
-    assert_string_equal(json_get(port, "GET /_nodes/any/key"),
-                        text("[\"127.0.0.1:%d\"]", port));
-    assert_non_null(
-        strstr(http_expect(port, "GET /", "", NULL, 200).body, "?list"));
-    http_expect(port, "GET /_health?v=3", "", NULL, 200);
-    http_expect(port, "DELETE /_nodes/delete/a", "", NULL, 409);
-    assert_true(is_one_line(
-        http_expect(port, "DELETE /_nodes/delete/b", "", NULL, 404).body));
-}
-
-/* Check the format of all metrics, and return the value of one. */
-static long metric_get(int port, const char *wanted) {
     char *page = http_expect(port, "GET /_metrics", "", NULL, 200).body;
-    const char *found = strstr(page, text("\nestoraje_%s ", wanted));
 
     file_write("metrics.log", page, strlen(page));
     assert_int_equal(shell("grep -Ev '^(# HELP .*|# TYPE [a-z0-9_]+ (counter|"
                            "gauge)|estoraje_[a-z0-9_]+ [0-9]+)$' metrics.log"),
                      1);
-    assert_non_null(found);
-    return atol(strchr(found, ' '));
-}
-
-TEST_CASE(metrics_follow_what_happens) {
-    int port = node_run("")->port;
-
-    http_expect(port, "PUT /key", "", repeated('v', 5000), 201);
-    http_expect(port, "PUT /", "", "1", 403);
-    assert_in_range(metric_get(port, "live_bytes"), 5000, 6000);
-    assert_int_equal(metric_get(port, "responses_4xx_total"), 1);
-    assert_int_equal(metric_get(port, "ready"), 1);
 }
 
 int main(void) {

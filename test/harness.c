@@ -273,6 +273,11 @@ void node_kill(struct node *node) {
            node->name, code);
 }
 
+void node_restart(struct node *node) {
+    node_kill(node);
+    node_start(node);
+}
+
 int node_logged(const struct node *node, const char *part) {
     char *log = file_read(text("%s.log", node->name), NULL);
     int count = occurrences(log, part);
@@ -326,6 +331,10 @@ bool http_write(FILE *connection, const void *data, size_t len) {
     return done == len;
 }
 
+bool http_print(FILE *connection, const char *string) {
+    return http_write(connection, string, strlen(string));
+}
+
 bool http_send(FILE *connection, const char *line, const char *headers,
                const void *body, size_t len) {
     char length[64] = "";
@@ -334,7 +343,7 @@ bool http_send(FILE *connection, const char *line, const char *headers,
         snprintf(length, sizeof length, "Content-Length: %zu\r\n", len);
     char *head =
         text("%s HTTP/1.1\r\nHost: test\r\n%s%s\r\n", line, length, headers);
-    bool is_sent = http_write(connection, head, strlen(head));
+    bool is_sent = http_print(connection, head);
     free(head);
     return is_sent && http_write(connection, body, len);
 }
@@ -414,13 +423,20 @@ struct response http_receive(FILE *connection, bool is_head) {
     return response;
 }
 
-struct response http(int port, const char *line, const char *headers,
-                     const char *body) {
+FILE *http_start(int port, const char *line, const char *headers,
+                 const char *body) {
     FILE *connection = http_connect(port);
-    bool is_head = strncmp(line, "HEAD ", 5) == 0;
 
     http_send(connection, line, headers, body, body != NULL ? strlen(body) : 0);
+    return connection;
+}
+
+struct response http(int port, const char *line, const char *headers,
+                     const char *body) {
+    FILE *connection = http_start(port, line, headers, body);
+    bool is_head = strncmp(line, "HEAD ", 5) == 0;
     struct response response = http_receive(connection, is_head);
+
     if (connection != NULL)
         fclose(connection);
     return response;
@@ -480,6 +496,11 @@ int http_many(int port, const char *line, const char *headers, const char *body,
     for (size_t i = 0; i < COUNT(connections); i++)
         fclose(connections[i]);
     return matches;
+}
+
+void http_expect_many(int port, const char *line, const char *body, int count,
+                      int status) {
+    assert_int_equal(http_many(port, line, "", body, count, status), count);
 }
 
 bool http_has_input(FILE *connection, int timeout_ms) {

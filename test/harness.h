@@ -155,6 +155,9 @@ int node_wait(struct node *node);
 void node_stop(struct node *node);
 void node_kill(struct node *node);
 
+/* Call node_kill() and then node_start(). */
+void node_restart(struct node *node);
+
 /* Return how often `part` occurs in the log of the node's latest process. The
  * logs of its earlier processes are in NAME.earlier.log. */
 int node_logged(const struct node *node, const char *part);
@@ -177,6 +180,7 @@ FILE *http_connect(int port);
 
 /* Send bytes as they are, and return whether all of them were sent. */
 bool http_write(FILE *connection, const void *data, size_t len);
+bool http_print(FILE *connection, const char *string);
 
 /* Send a request. `line` is a method and a target, such as "GET /key". Each of
  * the `headers` ends with "\r\n". `body` is NULL if there is none. */
@@ -186,7 +190,10 @@ bool http_send(FILE *connection, const char *line, const char *headers,
 /* Receive one response. `is_head` says that the request's method was HEAD. */
 struct response http_receive(FILE *connection, bool is_head);
 
-/* Make one request on a new connection. `body` is a string or NULL. */
+/* Send a request on a new connection. `body` is a string or NULL. http_start()
+ * returns the connection, and http() the response. */
+FILE *http_start(int port, const char *line, const char *headers,
+                 const char *body);
 struct response http(int port, const char *line, const char *headers,
                      const char *body);
 
@@ -210,6 +217,10 @@ struct response http_expect(int port, const char *line, const char *headers,
 #define HTTP_BATCH 256
 int http_many(int port, const char *line, const char *headers, const char *body,
               int count, int status);
+
+/* The same without headers, and fail the test unless all have the status. */
+void http_expect_many(int port, const char *line, const char *body, int count,
+                      int status);
 
 /* Return whether a response begins to arrive within the time. */
 bool http_has_input(FILE *connection, int timeout_ms);

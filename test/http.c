@@ -20,13 +20,38 @@
 #define LAST_CHUNK    "0\r\n\r\n"
 #define CHUNKED_BODY  "\r\n" CHUNK LAST_CHUNK
 
+/* Receive the final responses up to the end of the connection. Return their
+ * statuses, values and Connection headers, as in "201, 200 abc, 400 close". */
+static char *responses_receive(FILE *connection) {
+    char *summary = "";
+
+    for (;;) {
+        struct response response = http_receive(connection, false);
+        const char *option = response_header(response, "Connection");
+
+        if (response.head[0] == '\0')
+            break;
+        if (response.status == 100)
+            continue;
+        summary = text("%s, %d", summary, response.status);
+        if (response.status == 200)
+            summary = text("%s %s", summary, response.body);
+        if (option[0] != '\0')
+            summary = text("%s %s", summary, option);
+        if (response.status >= 400 && response.status != 404)
+            EXPECT(is_one_line(response.body), "got \"%s\"", response.body);
+    }
+    EXPECT(feof(connection), "the connection did not end cleanly");
+    return summary + strspn(summary, ", ");
+}
+
 /* Send the requests, in which ~ stands for NUL, in pieces of `piece` bytes.
- * Return the final responses, as in "201, 200 value, 400 close". */
-static char *converse(int port, const char *requests, size_t piece) {
+ * Expect these responses, and that only a 201 among them has stored "key". */
+static void expect_responses(int port, const char *requests, size_t piece,
+                             const char *expected) {
     FILE *connection = http_connect(port);
     char *bytes = strdup(requests);
     size_t len = strlen(requests);
-    char *summary = "";
 
     for (size_t i = 0; i < len; i++) {
         if (bytes[i] == '~')
@@ -37,48 +62,31 @@ static char *converse(int port, const char *requests, size_t piece) {
         usleep(50);
     }
     shutdown(fileno(connection), SHUT_WR);
-    for (;;) {
-        struct response response = http_receive(connection, false);
-        if (response.head[0] == '\0')
-            break;
-        if (response.status == 100)
-            continue;
-        summary = text("%s, %d", summary, response.status);
-        if (response.status == 200)
-            summary = text("%s %s", summary, response.body);
-        if (strcmp(response_header(response, "Connection"), "close") == 0)
-            summary = text("%s close", summary);
-        if (response.status >= 400 && response.status != 404)
-            EXPECT(is_one_line(response.body), "got \"%s\"", response.body);
-    }
-    EXPECT(feof(connection), "the connection did not end cleanly");
+    const char *actual = responses_receive(connection);
     fclose(connection);
-    return summary + strspn(summary, ", ");
-}
-
-static void expect_responses(int port, const char *requests, size_t piece,
-                             const char *expected) {
-    const char *actual = converse(port, requests, piece);
-
     EXPECT(strcmp(actual, expected) == 0,
            "expected \"%s\", but got \"%s\" for:\n%.300s", expected, actual,
            requests);
+    bool is_stored = strstr(expected, "201") != NULL;
+    http_expect(port, "DELETE /key", "", NULL, is_stored ? 204 : 404);
 }
 
-/* Expect each request to get the status, to end its connection and to store
- * nothing. The request that follows it must not get a response. */
-static void expect_rejected(const char *const *requests, size_t count,
-                            int status) {
-    struct node *node = node_run("");
+/* Expect each request to get the status and to end its connection, so that the
+ * request that follows it gets no response. The list ends with NULL. */
+static void expect_rejected(int status, const char *const *requests) {
+    int port = node_run("")->port;
 
-    for (size_t i = 0; i < count; i++)
-        expect_responses(node->port, text("%s" GET "\r\n", requests[i]), MIB,
+    for (; *requests != NULL; requests++)
+        expect_responses(port, text("%s" GET "\r\n", *requests), MIB,
                          text("%d close", status));
-    assert_string_equal(http(node->port, "GET /?list", "", NULL).body, "");
 }
 
+#define EXPECT_REJECTED(status, ...) \
+    expect_rejected(status, (const char *[]){__VA_ARGS__, NULL})
+
+/* clang-format off */
 TEST_CASE(malformed_request_lines_are_rejected) {
-    const char *const requests[] = {
+    EXPECT_REJECTED(400,
         "garbage\r\n\r\n",
         "\x16\x03\x01\x02\x01\xfe\x03\x03\r\n\r\n", /* This resembles TLS. */
         "GET /key\r\n\r\n",
@@ -104,14 +112,11 @@ TEST_CASE(malformed_request_lines_are_rejected) {
         "GET\t/key" VERSION "\r\n",
         " " GET "\r\n",
         "\r" GET "\r\n",
-        "\n" GET "\r\n",
-    };
-
-    expect_rejected(requests, COUNT(requests), 400);
+        "\n" GET "\r\n");
 }
 
 TEST_CASE(malformed_headers_are_rejected) {
-    const char *const requests[] = {
+    EXPECT_REJECTED(400,
         GET ": a\r\n\r\n",
         GET "X\r\n\r\n",
         GET "X Y: a\r\n\r\n",
@@ -135,14 +140,11 @@ TEST_CASE(malformed_headers_are_rejected) {
         "GET /key HTTP/1.1\r\n Host: h\r\n\r\n",
         "GET /key HTTP/1.1\r\nHost: h i\r\n\r\n",
         "GET /key HTTP/1.1\r\nHost: h/\r\n\r\n",
-        "GET /key HTTP/1.1\r\nHost: u@h\r\n\r\n",
-    };
-
-    expect_rejected(requests, COUNT(requests), 400);
+        "GET /key HTTP/1.1\r\nHost: u@h\r\n\r\n");
 }
 
 TEST_CASE(ambiguous_lengths_are_rejected) {
-    const char *const requests[] = {
+    EXPECT_REJECTED(400,
         PUT LENGTH("") "\r\n",
         PUT LENGTH("+1") "\r\n1",
         PUT LENGTH("-1") "\r\n1",
@@ -160,14 +162,11 @@ TEST_CASE(ambiguous_lengths_are_rejected) {
         PUT CODING("\vchunked") CHUNKED_BODY,
         PUT "Content-Length : 1\r\n\r\n1",
         PUT "Transfer-Encoding : chunked\r\n" CHUNKED_BODY,
-        "PUT /key HTTP/1.0\r\n" CODING("chunked") CHUNKED_BODY,
-    };
-
-    expect_rejected(requests, COUNT(requests), 400);
+        "PUT /key HTTP/1.0\r\n" CODING("chunked") CHUNKED_BODY);
 }
 
 TEST_CASE(malformed_chunks_are_rejected) {
-    const char *const requests[] = {
+    EXPECT_REJECTED(400,
         CHUNKED_PUT "\r\n1\r\n" LAST_CHUNK,
         CHUNKED_PUT ";a\r\n1\r\n" LAST_CHUNK,
         CHUNKED_PUT "1 \r\n1\r\n" LAST_CHUNK,
@@ -184,14 +183,11 @@ TEST_CASE(malformed_chunks_are_rejected) {
         CHUNKED_PUT "1\r\n12\r\n" LAST_CHUNK,
         CHUNKED_PUT "3\r\n12\r\n" LAST_CHUNK,
         CHUNKED_PUT CHUNK "0\r\n\n",
-        CHUNKED_PUT CHUNK "0\r\nX: y\n\r\n",
-    };
-
-    expect_rejected(requests, COUNT(requests), 400);
+        CHUNKED_PUT CHUNK "0\r\nX: y\n\r\n");
 }
 
 TEST_CASE(unknown_methods_and_codings_are_rejected) {
-    const char *const requests[] = {
+    EXPECT_REJECTED(501,
         "get /key" VERSION "\r\n",
         "G(T /key" VERSION "\r\n",
         "OPTIONS /key" VERSION "\r\n",
@@ -203,25 +199,20 @@ TEST_CASE(unknown_methods_and_codings_are_rejected) {
         PUT CODING("gzip, chunked") CHUNKED_BODY,
         PUT CODING("chunked, gzip") CHUNKED_BODY,
         PUT CODING("chunked, chunked") CHUNKED_BODY,
-        PUT CODING("gzip") CODING("chunked") CHUNKED_BODY,
-    };
-
-    expect_rejected(requests, COUNT(requests), 501);
+        PUT CODING("gzip") CODING("chunked") CHUNKED_BODY);
 }
 
 TEST_CASE(lengths_over_16_mib_are_rejected) {
-    const char *const requests[] = {
+    EXPECT_REJECTED(413,
         PUT LENGTH("16777217") "\r\n1",
         PUT LENGTH("4294967297") "\r\n1",           /* 2^32 + 1 */
         PUT LENGTH("18446744073709551617") "\r\n1", /* 2^64 + 1 */
         CHUNKED_PUT "1000001\r\n1",
         CHUNKED_PUT "10000000000000001\r\n1\r\n" LAST_CHUNK,
         CHUNKED_PUT CHUNK "ffffffffffffffff\r\n" LAST_CHUNK,
-        CHUNKED_PUT CHUNK "1000000\r\n1",
-    };
-
-    expect_rejected(requests, COUNT(requests), 413);
+        CHUNKED_PUT CHUNK "1000000\r\n1");
 }
+/* clang-format on */
 
 TEST_CASE(endless_lines_are_rejected) {
     int port = node_run("")->port;
@@ -275,35 +266,29 @@ static const struct {
     {PUT "\r\n" GET "\r\nGET\r\n" GET "\r\n", "201, 200 , 400 close"},
     {"GET /key HTTP/1.0\r\n\r\n" GET "\r\n", "404 close"},
     {"GET /key HTTP/1.0\r\nConnection: Keep-Alive\r\n\r\n" GET "\r\n",
-     "404, 404"},
+     "404 keep-alive, 404"},
+
+    /* Bodies that break off */
+    {PUT LENGTH("3") "\r\n12", ""},
+    {CHUNKED_PUT CHUNK, ""},
+    {CHUNKED_PUT CHUNK "0\r\n", ""},
 };
 
 /* TCP may cut a request anywhere, so each one is also sent byte by byte. */
-TEST_CASE(valid_requests_work_in_one_piece_or_many) {
+TEST_CASE(requests_mean_the_same_in_one_piece_or_many) {
     int port = node_run("")->port;
-    const size_t pieces[] = {MIB, 1};
 
     for (size_t i = 0; i < COUNT(conversations); i++) {
-        for (size_t j = 0; j < COUNT(pieces); j++) {
-            expect_responses(port, conversations[i].requests, pieces[j],
-                             conversations[i].responses);
-            http_status(port, "DELETE /key", NULL);
-        }
+        const char *requests = conversations[i].requests;
+
+        expect_responses(port, requests, MIB, conversations[i].responses);
+        expect_responses(port, requests, 1, conversations[i].responses);
     }
-}
-
-TEST_CASE(incomplete_body_stores_nothing) {
-    int port = node_run("")->port;
-
-    expect_responses(port, PUT LENGTH("3") "\r\n12", MIB, "");
-    expect_responses(port, CHUNKED_PUT CHUNK, MIB, "");
-    expect_responses(port, CHUNKED_PUT CHUNK "0\r\n", MIB, "");
-    http_expect(port, "GET /key", "", NULL, 404);
 }
 
 /* Send a text, and expect the next response to begin in this way. */
 static void expect_head(FILE *connection, const char *sent, const char *head) {
-    assert_true(http_write(connection, sent, strlen(sent)));
+    assert_true(http_print(connection, sent));
     struct response response = http_receive(connection, true);
     EXPECT(strncmp(response.head, head, strlen(head)) == 0,
            "expected %s, but got:\n%s", head, response.head);
@@ -338,23 +323,11 @@ TEST_CASE(only_an_acceptable_request_gets_100_continue) {
     expect_head(c, "1", "HTTP/1.1 201");
     expect_head(c, PUT CONTINUE LENGTH("16777217") "\r\n", "HTTP/1.1 413");
 
-    /* HTTP/1.0 has no interim responses. */
-    expect_head(http_connect(port),
-                "PUT /key HTTP/1.0\r\n" CONTINUE LENGTH("1") "\r\n1",
+    /* HTTP/1.0 has no interim responses, and waits for the connection's end. */
+    c = http_connect(port);
+    expect_head(c, "PUT /key HTTP/1.0\r\n" CONTINUE LENGTH("1") "\r\n1",
                 "HTTP/1.1 204");
-}
-
-/* Such a client expects the connection to end, unless it is told otherwise. */
-TEST_CASE(http_1_0_client_learns_what_happens_to_its_connection) {
-    FILE *c = http_connect(node_run("")->port);
-    const char *request = "GET /key HTTP/1.0\r\nConnection: keep-alive\r\n\r\n";
-
-    http_write(c, request, strlen(request));
-    assert_string_equal(response_header(http_receive(c, false), "Connection"),
-                        "keep-alive");
-    expect_head(c, "GET /key HTTP/1.0\r\n\r\n", "HTTP/1.1 404");
-    assert_int_equal(fgetc(c), EOF);
-    assert_true(feof(c));
+    assert_string_equal(responses_receive(c), "");
 }
 
 int main(void) {

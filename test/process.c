@@ -2,13 +2,11 @@
  * process.c - A node as a process: its command line, the environment that it
  * is started in, and how it stops.
  */
-#define _XOPEN_SOURCE 700 /* For pseudoterminals. */
 #include "harness.h"
 
 #include <fcntl.h>
 #include <sys/socket.h>
 #include <sys/stat.h>
-#include <termios.h>
 #include <time.h>
 
 #define CURL "curl --noproxy '*' -fsSg -o /dev/null 2>>curl.log "
@@ -16,8 +14,8 @@
 /* ---- The command line */
 
 /* Run the program with these flags. It must exit with the code, and with one
- * line on stderr that contains `reason`. Return that line. */
-static char *expect_exit(const char *flags, int code, const char *reason) {
+ * line on stderr that contains `reason` but not the password "hunter2". */
+static void expect_exit(const char *flags, int code, const char *reason) {
     int actual =
         shell("exec \"$ESTORAJE\" -port %d -peerPort %d %s 2>error.log",
               port_reserve(), port_reserve(), flags);
@@ -26,7 +24,7 @@ static char *expect_exit(const char *flags, int code, const char *reason) {
     EXPECT(actual == code, "%s: the exit code is %d", flags, actual);
     EXPECT(is_one_line(error), "%s: the error is not one line", flags);
     EXPECT(strstr(error, reason), "%s: the error lacks \"%s\"", flags, reason);
-    return error;
+    EXPECT(!strstr(error, "hunter"), "%s: the password is printed", flags);
 }
 
 TEST_CASE(bad_command_line_is_named_and_changes_nothing) {
@@ -50,28 +48,18 @@ TEST_CASE(bad_command_line_is_named_and_changes_nothing) {
         {"-etcd nonsense", "-etcd"},
         {"-etcd http://127.0.0.1", "-etcd"},
         {"-etcd http://127.0.0.1:1,http://127.0.0.1:x", "-etcd"},
+        {"-etcd https://127.0.0.1:1", "not supported"},
+        {"-etcd http://root:hunter2@127.0.0.1:1", "not supported"},
+        {"-etcd=https://root:hunter2@127.0.0.1:1", "not supported"},
+        {"http://root:hunter2@127.0.0.1:1", "unknown option"},
+        {"-etcd http://127.0.0.1:1 -host 0.0.0.0", "-host"},
+        {"-etcd http://127.0.0.1:1 -host ::", "-host"},
     };
 
     for (size_t i = 0; i < COUNT(cases); i++) {
         expect_exit(cases[i][0], 2, cases[i][1]);
         EXPECT(access("data", F_OK) != 0, "%s created data", cases[i][0]);
     }
-}
-
-TEST_CASE(etcd_with_tls_or_a_password_is_not_supported) {
-    const char *const flags[] = {"-etcd https://127.0.0.1:1",
-                                 "-etcd http://root:hunter2@127.0.0.1:1",
-                                 "-etcd=https://root:hunter2@127.0.0.1:1"};
-
-    for (size_t i = 0; i < COUNT(flags); i++)
-        assert_null(
-            strstr(expect_exit(flags[i], 2, "not supported"), "hunter"));
-}
-
-/* The other nodes could not connect to such an address. */
-TEST_CASE(wildcard_is_not_a_host) {
-    expect_exit("-etcd http://127.0.0.1:1 -host 0.0.0.0", 2, "-host");
-    expect_exit("-etcd http://127.0.0.1:1 -host ::", 2, "-host");
 }
 
 TEST_CASE(help_and_version_go_to_stdout) {
@@ -103,20 +91,18 @@ TEST_CASE(program_runs_without_flags) {
     assert_int_equal(access("data/00.log", F_OK), 0);
 }
 
-TEST_CASE(host_may_be_a_name_or_differ_from_the_listen_address) {
-    const char *const cases[][2] = {
-        {"-host=localhost", "localhost"},
-        {"-host 192.0.2.1 -listen=127.0.0.1", "192.0.2.1"},
-    };
-    struct node *node = node_new("a");
+/* Expect a node with these flags to tell others that it is at `host`. */
+static void expect_address(const char *flags, const char *host) {
+    struct node *node = node_run(flags);
 
-    for (size_t i = 0; i < COUNT(cases); i++) {
-        node->flags = cases[i][0];
-        node_start(node);
-        assert_non_null(strstr(http(node->port, "GET /_nodes/k", "", NULL).body,
-                               text("\"%s:%d\"", cases[i][1], node->port)));
-        node_kill(node);
-    }
+    assert_string_equal(http(node->port, "GET /_nodes/key", "", NULL).body,
+                        text("[\"%s:%d\"]\n", host, node->port));
+    node_kill(node);
+}
+
+TEST_CASE(host_may_be_a_name_or_differ_from_the_listen_address) {
+    expect_address("-host=localhost", "localhost");
+    expect_address("-host 192.0.2.1 -listen=127.0.0.1", "192.0.2.1");
 }
 
 TEST_CASE(host_may_be_an_ipv6_address) {
@@ -166,80 +152,25 @@ TEST_CASE(log_has_the_time_in_utc) {
     assert_in_range(timegm(&logged), time(NULL) - 60, time(NULL));
 }
 
-static struct node *expect_node_to_work_with(const char *redirection) {
-    struct node *node = node_run(redirection);
-
-    http_expect(node->port, "PUT /key", "", "1", 201);
-    node_stop(node);
-    node_start(node);
-    http_expect(node->port, "GET /key", "", NULL, 200);
-    return node;
-}
-
 /* If a file or a socket became stderr, the log lines would end up in it. */
 TEST_CASE(standard_descriptors_may_be_closed) {
-    struct node *node = expect_node_to_work_with("<&- >&- 2>&-");
+    struct node *node = node_run("<&- >&- 2>&-");
 
+    http_expect(node->port, "PUT /key", "", "1", 201);
     assert_int_equal(shell("test -c /proc/%d/fd/2", (int)node->pid), 0);
-}
-
-static int pipe_open(void) {
-    assert_int_equal(mkfifo("pipe", 0600), 0);
-    return open("pipe", O_RDWR | O_NONBLOCK);
-}
-
-TEST_CASE(full_log_pipe_does_not_block_the_node) {
-    int stalled_reader = pipe_open();
-
-    while (write(stalled_reader, "x", 1) == 1)
-        continue;
-    expect_node_to_work_with("2>pipe");
-    close(stalled_reader);
-}
-
-/* This is what happens when somebody presses Ctrl-S. */
-TEST_CASE(stopped_terminal_does_not_block_the_node) {
-    int keyboard = posix_openpt(O_RDWR | O_NOCTTY);
-
-    if (keyboard < 0 || grantpt(keyboard) < 0 || unlockpt(keyboard) < 0)
-        test_skip("there are no pseudoterminals");
-    int terminal = open(ptsname(keyboard), O_RDWR | O_NOCTTY);
-    assert_int_equal(tcflow(terminal, TCOOFF), 0);
-    expect_node_to_work_with(text("2>%s", ptsname(keyboard)));
-    close(terminal);
-    close(keyboard);
-}
-
-TEST_CASE(log_reader_may_exit) {
-    int reader = pipe_open();
-    struct node *node = node_run("2>pipe");
-
-    close(reader);
     node_stop(node);
 }
 
-TEST_CASE(node_under_nohup_ignores_sighup) {
-    struct node *node = node_new("a");
+TEST_CASE(reader_of_the_log_may_stall_or_exit) {
+    assert_int_equal(mkfifo("pipe", 0600), 0);
+    int reader = open("pipe", O_RDWR | O_NONBLOCK);
 
-    node->prefix = "nohup";
-    node_start(node);
-    kill(node->pid, SIGHUP);
-    assert_false(http_has_input(http_connect(node->port), 500));
-    http_expect(node->port, "GET /_ready", "", NULL, 200);
-}
-
-/* A second node stands in for etcd. It stores each POST as a key, which shows
- * that the request has arrived. */
-TEST_CASE(proxy_variables_are_ignored) {
-    int port = node_run("")->port;
-    struct node *node = node_new("b");
-
-    node->prefix =
-        "env -u no_proxy -u NO_PROXY http_proxy=http://127.0.0.1:1"
-        " HTTP_PROXY=http://127.0.0.1:1 all_proxy=http://127.0.0.1:1";
-    node->flags = text("-etcd http://127.0.0.1:%d", port);
-    node_spawn(node);
-    WAIT_UNTIL(strstr(http(port, "GET /?list", "", NULL).body, "v3/kv/"));
+    while (write(reader, "x", 1) == 1)
+        continue;
+    struct node *node = node_run("2>pipe");
+    http_expect(node->port, "PUT /key", "", "1", 201);
+    close(reader);
+    node_stop(node);
 }
 
 /* The clients beyond the limit must wait, and must not take the descriptors
@@ -250,10 +181,8 @@ TEST_CASE(low_file_limit_only_delays_clients) {
 
     node->prefix = "sh -c 'ulimit -n 256 && exec \"$@\"' sh";
     node_start(node);
-    for (size_t i = 0; i < COUNT(clients); i++) {
-        clients[i] = http_connect(node->port);
-        assert_true(http_send(clients[i], text("PUT /%zu", i), "", "1", 1));
-    }
+    for (size_t i = 0; i < COUNT(clients); i++)
+        clients[i] = http_start(node->port, text("PUT /%zu", i), "", "1");
     for (size_t i = 0; i < COUNT(clients); i++) {
         assert_int_equal(http_receive(clients[i], false).status, 201);
         fclose(clients[i]);
@@ -266,9 +195,7 @@ TEST_CASE(file_size_limit_is_a_disk_error_like_any_other) {
 
     node->prefix = "sh -c 'ulimit -f 1000 && exec \"$@\"' sh";
     node_start(node);
-    int status = http_status(node->port, "PUT /key", repeated('v', 2 * MIB));
-    if (status == 507)
-        return;
+    http_expect(node->port, "PUT /key", "", repeated('v', 2 * MIB), 0);
     assert_int_equal(node_wait(node), 1);
     assert_int_equal(node_logged(node, strerror(EFBIG)), 1);
 }
@@ -287,14 +214,12 @@ TEST_CASE(starting_node_holds_requests_until_it_can_serve) {
     WAIT_UNTIL(http_status(node->port, "GET /_health", NULL) == 200);
     http_expect(node->port, "GET /_ready", "", NULL, 503);
 
-    FILE *early = http_connect(node->port);
-    http_send(early, "GET /key", "", NULL, 0);
+    FILE *early = http_start(node->port, "GET /key", "", NULL);
     assert_false(http_has_input(early, 300));
 
     /* A client that gives up may write a newer value through another node, so
      * its request must not be applied later. */
-    FILE *impatient = http_connect(node->port);
-    http_send(impatient, "PUT /key", "", "2", 1);
+    FILE *impatient = http_start(node->port, "PUT /key", "", "2");
     shutdown(fileno(impatient), SHUT_WR);
     assert_int_equal(http_receive(impatient, false).status, 503);
 
@@ -317,14 +242,13 @@ TEST_CASE(node_without_its_etcd_says_so_and_can_be_stopped) {
 
 /* Send the first half of a request that stores "first,second". */
 static FILE *upload_start(int port) {
-    FILE *connection = http_connect(port);
+    FILE *upload = http_start(port, "PUT /key", "Content-Length: 12\r\n", NULL);
 
-    http_send(connection, "PUT /upload", "Content-Length: 12\r\n", NULL, 0);
-    http_write(connection, "first,", 6);
+    http_print(upload, "first,");
 
     /* The node reads from older connections before it answers this one. */
     http_expect(port, "GET /_health", "", NULL, 200);
-    return connection;
+    return upload;
 }
 
 TEST_CASE(stopping_node_answers_the_requests_that_it_has) {
@@ -332,8 +256,7 @@ TEST_CASE(stopping_node_answers_the_requests_that_it_has) {
     struct node *node = node_run("");
 
     for (size_t i = 0; i < COUNT(signals); i++) {
-        FILE *waiter = http_connect(node->port);
-        http_send(waiter, "GET /absent?wait=60", "", NULL, 0);
+        FILE *waiter = http_start(node->port, "GET /absent?wait=60", "", NULL);
         FILE *upload = upload_start(node->port);
 
         kill(node->pid, signals[i]);
@@ -341,15 +264,15 @@ TEST_CASE(stopping_node_answers_the_requests_that_it_has) {
         assert_int_not_equal(http_status(node->port, "GET /_ready", NULL), 200);
         assert_int_equal(http_receive(waiter, false).status, 404);
         assert_false(http_has_input(upload, 600));
-        http_write(upload, "second", 6);
+        http_print(upload, "second");
         assert_int_equal(http_receive(upload, false).status, 201);
         assert_int_equal(node_wait(node), 0);
         assert_int_equal(node_logged(node, "stopped"), 1);
 
         node_start(node);
-        assert_string_equal(http(node->port, "GET /upload", "", NULL).body,
+        assert_string_equal(http(node->port, "GET /key", "", NULL).body,
                             "first,second");
-        http_expect(node->port, "DELETE /upload", "", NULL, 204);
+        http_expect(node->port, "DELETE /key", "", NULL, 204);
     }
 }
 

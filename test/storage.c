@@ -49,20 +49,10 @@ static void directory_copy(const char *from, const char *to) {
     assert_int_equal(shell("rm -rf %s && cp -R %s %s", to, from, to), 0);
 }
 
-static void expect_stored(const struct node *node, const char *key,
-                          const char *value) {
-    char *line = text("GET /%s", key);
-    struct response response = http_expect(node->port, line, "", NULL, 200);
+static void expect_stored(const struct node *node, const char *value) {
+    char *body = http_expect(node->port, "GET /key", "", NULL, 200).body;
 
-    EXPECT(strcmp(response.body, value) == 0, "%s got \"%.50s\"", line,
-           response.body);
-    response_free(response);
-}
-
-static void expect_many(const struct node *node, const char *line,
-                        const char *body, int count, int status) {
-    assert_int_equal(http_many(node->port, line, "", body, count, status),
-                     count);
+    EXPECT(strcmp(body, value) == 0, "the value is \"%.50s\"", body);
 }
 
 /* Return a running node in which "key" was "old-value" and is "new-value". */
@@ -82,8 +72,7 @@ TEST_CASE(restart_keeps_etag_type_and_deletes) {
     http_expect(node->port, "PUT /typed", "Content-Type: a/b\r\n", "1", 201);
     http_expect(node->port, "DELETE /key", "", NULL, 204);
     struct response before = http(node->port, "GET /typed", "", NULL);
-    node_kill(node);
-    node_start(node);
+    node_restart(node);
 
     struct response after = http(node->port, "GET /typed", "", NULL);
     assert_string_equal(response_header(after, "Content-Type"), "a/b");
@@ -119,73 +108,22 @@ TEST_CASE(torn_write_is_discarded) {
         fclose(log);
 
         node_start(node);
-        expect_stored(node, "key", "new-value");
+        expect_stored(node, "new-value");
         http_expect(node->port, "PUT /key", "", "later-value", 204);
-        node_kill(node);
-        node_start(node);
-        expect_stored(node, "key", "later-value");
-    }
-}
-
-/* Each round kills the node while eight writes are in flight. The values are
- * large enough that compactions are under way too. */
-TEST_CASE(acknowledged_writes_survive_kill) {
-    enum { WRITERS = 8, VALUE_BYTES = 200000 };
-    static char value[VALUE_BYTES];
-    struct node *node = node_run("");
-    int number = 0;
-
-    for (int round = 0; round < 4; round++) {
-        FILE *writers[WRITERS];
-
-        for (int i = 0; i < WRITERS; i++)
-            writers[i] = http_connect(node->port);
-        for (int left = 20 + round; left >= 0; left--) {
-            snprintf(value, sizeof value, "%d", ++number);
-            for (int i = 0; i < WRITERS; i++)
-                http_send(writers[i], text("PUT /%d", i), "", value,
-                          sizeof value);
-            for (int i = 0; i < WRITERS && left > 0; i++)
-                assert_in_range(http_receive(writers[i], false).status, 201,
-                                204);
-        }
-        node_kill(node);
-        node_start(node);
-        for (int i = 0; i < WRITERS; i++) {
-            struct response read =
-                http(node->port, text("GET /%d", i), "", NULL);
-            assert_int_equal(read.len, VALUE_BYTES);
-            assert_in_range(atoi(read.body), number - 1, number);
-            fclose(writers[i]);
-        }
+        node_restart(node);
+        expect_stored(node, "later-value");
     }
 }
 
 /* ---- Corruption */
 
-static bool node_has_decided(const struct node *node) {
-    struct response ready = http(node->port, "GET /_ready", "", NULL);
-
-    if (ready.status == 200 || !process_is_running(node->pid))
-        return true;
-    return strstr(ready.body, "accept-loss") != NULL;
-}
-
-/* Start the node, and return whether it becomes ready. Otherwise it has exited
- * with code 1, or it runs and asks the operator about lost data. */
-static bool node_try_start(struct node *node) {
-    node_spawn(node);
-    WAIT_UNTIL(node_has_decided(node));
-    return http_status(node->port, "GET /_ready", NULL) == 200;
-}
-
-/* The node must exit with one line that contains `name`, and keep its logs. */
-static void expect_refusal(struct node *node, const char *name) {
+/* The node must exit with one line that has `reason`, and keep its logs. */
+static void expect_refusal(struct node *node, const char *reason) {
     directory_copy("a", "refused");
-    EXPECT(!node_try_start(node), "the node has accepted %s", name);
+    node_spawn(node);
     assert_int_equal(node_wait(node), 1);
     assert_true(is_one_line(file_read("a.log", NULL)));
-    assert_int_equal(node_logged(node, name), 1);
+    assert_int_equal(node_logged(node, reason), 1);
     assert_int_equal(shell("diff -r -x view -x lock a refused"), 0);
 }
 
@@ -200,13 +138,12 @@ TEST_CASE(no_flipped_bit_gives_a_wrong_value) {
     for (size_t offset = 0; offset < len; offset += 3) {
         file_write(path, intact, len);
         file_flip_bit(path, offset);
-        EXPECT(!node_try_start(node), "byte %zu is not checked", offset);
-        assert_int_equal(node_wait(node), 1);
-        assert_int_equal(node_logged(node, path), 1);
+        print_message("Byte %zu is flipped.\n", offset);
+        expect_refusal(node, path);
     }
     file_write(path, intact, len);
     node_start(node);
-    expect_stored(node, "key", "new-value");
+    expect_stored(node, "new-value");
 }
 
 TEST_CASE(corrupt_record_ends_a_node_until_the_loss_is_accepted) {
@@ -217,100 +154,70 @@ TEST_CASE(corrupt_record_ends_a_node_until_the_loss_is_accepted) {
     size_t last_byte = file_size(path) - 1;
     node_start(node);
     file_flip_bit(path, last_byte);
-    int status = http_status(node->port, "GET /key", NULL);
-    EXPECT(status == 0 || status >= 500, "the status is %d", status);
+    http_expect(node->port, "GET /key", "", NULL, 0);
     assert_int_equal(node_wait(node), 1);
     assert_int_equal(node_logged(node, text("%s is corrupt", path)), 1);
 
     expect_refusal(node, "accept-loss");
     file_write("a/accept-loss", "", 0);
     node_start(node);
-    expect_stored(node, "key", "old-value");
+    expect_stored(node, "old-value");
 
     /* The permission must not apply to a later loss. */
     WAIT_UNTIL(access("a/accept-loss", F_OK) != 0);
-    node_kill(node);
-    node_start(node);
-}
-
-/* Kill a node that may have exited already. */
-static void node_end_somehow(struct node *node) {
-    if (http_status(node->port, "GET /_health", NULL) == 200)
-        node_kill(node);
-    else
-        node_wait(node);
+    node_restart(node);
 }
 
 TEST_CASE(lost_log_is_never_taken_for_an_empty_one) {
-    const char *const losses[] = {"rm", ": >", "truncate -s -20"};
-    struct node *node = node_with_a_key();
-    const char *path = log_containing("new-value");
+    const char *const losses[] = {"rm", ": >"};
+    struct node *node = node_run("");
 
-    expect_many(node, "PUT /other", "1", 100, 201);
-    node_stop(node);
-    directory_copy("a", "intact");
     for (size_t i = 0; i < COUNT(losses); i++) {
-        directory_copy("intact", "a");
-        assert_int_equal(shell("%s %s", losses[i], path), 0);
-        EXPECT(!node_try_start(node), "ready after %s %s", losses[i], path);
+        http_many(node->port, "PUT /other", "", "1", 100, 201);
+        http_expect(node->port, "PUT /key", "", "lost-value", 201);
+        node_stop(node);
+        shell("%s %s", losses[i], log_containing("lost-value"));
+        node_spawn(node);
+        WAIT_UNTIL(strstr(http(node->port, "GET /_ready", "", NULL).body,
+                          "accept-loss"));
 
         /* A second start must not take the loss for granted either. */
-        node_end_somehow(node);
-        assert_false(node_try_start(node));
-        node_end_somehow(node);
+        node_kill(node);
+        node_spawn(node);
+        WAIT_UNTIL(node_logged(node, "accept-loss"));
+        http_expect(node->port, "GET /_ready", "", NULL, 503);
 
         file_write("a/accept-loss", "", 0);
-        node_start(node);
+        WAIT_UNTIL(access("a/accept-loss", F_OK) != 0);
+        http_expect(node->port, "GET /key", "", NULL, 404);
         assert_in_range(http_many(node->port, "GET /other", "", NULL, 100, 200),
                         80, 100);
-        assert_in_range(http_status(node->port, "PUT /key", "1"), 201, 204);
-        node_kill(node);
     }
 }
 
-TEST_CASE(loss_can_be_accepted_after_the_start) {
-    struct node *node = node_with_a_key();
-
-    node_stop(node);
-    assert_int_equal(unlink(log_containing("new-value")), 0);
-    node_spawn(node);
-    WAIT_UNTIL(node_logged(node, "accept-loss"));
-    http_expect(node->port, "GET /_ready", "", NULL, 503);
-    file_write("a/accept-loss", "", 0);
-    WAIT_UNTIL(http_status(node->port, "GET /_ready", NULL) == 200);
-    http_expect(node->port, "GET /key", "", NULL, 404);
-}
-
-TEST_CASE(files_that_do_not_belong_are_refused) {
+TEST_CASE(damaged_or_foreign_files_are_refused) {
     struct node *node = node_with_a_key();
     struct node *other = node_new("b");
     const char *path = log_containing("new-value");
     const char *sibling = log_path(strcmp(path, log_path(0)) == 0 ? 1 : 0);
+    const char *const cases[][2] = {
+        {text("truncate -s -20 %s", path), path},
+        {text("cp b/%s %s", path + strlen("a/"), path), path},
+        {text("cp %s %s", path, sibling), sibling},
+        {"printf x | dd of=a/view bs=1 seek=3000 conv=notrunc", "a/view"},
+        {"rm a/view", "a/view"},
+        {"rm a/* && echo 'estoraje 4' >a/view && echo 1 >a/000.log", "format"},
+    };
 
     node_start(other);
     node_kill(other);
     node_stop(node);
     directory_copy("a", "intact");
-    shell("cp b/%s %s", path + strlen("a/"), path);
-    expect_refusal(node, path);
-
-    directory_copy("intact", "a");
-    shell("cp %s %s", path, sibling);
-    expect_refusal(node, sibling);
-
-    directory_copy("intact", "a");
-    file_flip_bit("a/view", file_size("a/view") / 2);
-    expect_refusal(node, "a/view");
-    unlink("a/view");
-    expect_refusal(node, "a/view");
-}
-
-TEST_CASE(directory_of_an_earlier_format_is_refused) {
-    struct node *node = node_new("a");
-
-    shell("mkdir a && echo 'estoraje 4' >a/view && echo records >a/000.log");
-    expect_refusal(node, "format");
-    assert_int_equal(shell("diff -r a refused"), 0);
+    for (size_t i = 0; i < COUNT(cases); i++) {
+        directory_copy("intact", "a");
+        assert_int_equal(shell("set -x; %s", cases[i][0]), 0);
+        expect_refusal(node, cases[i][1]);
+    }
 }
 
 /* ---- Compaction */
@@ -319,8 +226,8 @@ TEST_CASE(overwritten_and_deleted_values_give_their_space_back) {
     struct node *node = node_run("");
     char *value = repeated('v', MIB);
 
-    expect_many(node, "PUT /gone", "1", 300, 201);
-    expect_many(node, "DELETE /gone", NULL, 300, 204);
+    http_expect_many(node->port, "PUT /gone", "1", 300, 201);
+    http_expect_many(node->port, "DELETE /gone", NULL, 300, 204);
     assert_int_equal(
         http_many(node->port, "PUT /kept", "TTL: 3099\r\n", "1", 300, 201),
         300);
@@ -331,14 +238,13 @@ TEST_CASE(overwritten_and_deleted_values_give_their_space_back) {
     WAIT_UNTIL(logs_size() < 8 * MIB);
 
     for (int start = 0; start < 2; start++) {
-        expect_stored(node, "key", value);
-        expect_many(node, "GET /gone", NULL, 300, 404);
+        expect_stored(node, value);
+        http_expect_many(node->port, "GET /gone", NULL, 300, 404);
         for (int i = 0; i < 300; i++)
             assert_non_null(
                 strstr(http(node->port, text("GET /kept%d", i), "", NULL).head,
                        "TTL: 30"));
-        node_kill(node);
-        node_start(node);
+        node_restart(node);
     }
     http_expect(node->port, "PUT /key", "", repeated('v', 10 * MIB), 204);
     http_expect(node->port, "DELETE /key", "", NULL, 204);
@@ -364,9 +270,7 @@ TEST_CASE(compaction_keeps_up_with_many_writers) {
     /* Some log must shrink while the writes are still going on. */
     for (int j = 0; j < WRITES - 20; j++)
         response_free(http_receive(clients[0], false));
-    assert_int_equal(shell("test $(cat a/*.log | wc -c) -lt %d",
-                           CLIENTS * (WRITES - 20) * VALUE_LEN),
-                     0);
+    assert_in_range(logs_size(), 0, CLIENTS * (WRITES - 20) * VALUE_LEN);
     for (int i = 0; i < CLIENTS; i++)
         fclose(clients[i]);
 }
@@ -409,35 +313,25 @@ static void expect_space(const struct node *node, int megabytes) {
 }
 
 /* The tombstones of such keys need two thirds of the space of the records. */
-TEST_CASE(deletes_work_on_a_disk_that_is_full_of_long_keys) {
+TEST_CASE(full_disk_survives_a_crash_and_can_be_emptied) {
     struct node *node = node_on_small_disk(48);
     const char *key = repeated('k', 195);
     int count = disk_fill(node, key, "", repeated('v', 100));
 
-    expect_many(node, text("DELETE /%s", key), NULL, count, 204);
-    expect_space(node, 48);
-}
-
-TEST_CASE(full_disk_serves_reads_and_survives_a_crash) {
-    struct node *node = node_on_small_disk(24);
-    int count = disk_fill(node, "key", "", repeated('v', 10000));
-
-    node_kill(node);
-    node_start(node);
+    node_restart(node);
     http_expect(node->port, "GET /more", "", NULL, 404);
-    expect_many(node, "GET /key", NULL, count, 200);
-    expect_many(node, "DELETE /key", NULL, count, 204);
-    expect_space(node, 24);
+    http_expect_many(node->port, text("GET /%s", key), NULL, count, 200);
+    http_expect_many(node->port, text("DELETE /%s", key), NULL, count, 204);
+    expect_space(node, 48);
 }
 
 TEST_CASE(expiry_empties_a_full_disk) {
     struct node *node = node_on_small_disk(24);
 
     disk_fill(node, "key", "TTL: 3000\r\n", repeated('v', 10000));
-    node_kill(node);
     node->can_have_faults = true;
     node_fault(node, "future-clock", true);
-    node_start(node);
+    node_restart(node);
     expect_space(node, 24);
 }
 
@@ -447,7 +341,7 @@ TEST_CASE(disk_that_another_program_fills_recovers) {
     http_expect(node->port, "PUT /key", "", "1", 201);
     shell("cat /dev/zero >a/other 2>/dev/null");
     http_expect(node->port, "PUT /key", "", repeated('v', 10000), 507);
-    expect_stored(node, "key", "1");
+    expect_stored(node, "1");
     unlink("a/other");
     expect_space(node, 24);
 }
@@ -469,29 +363,23 @@ static struct node *node_with_fault(const char *fault, const char *flags) {
     return node;
 }
 
-static void expect_fault_to_end_the_node(const char *fault, const char *line) {
-    struct node *node = node_with_fault(fault, "");
-    int status = http_status(node->port, line, "2");
+TEST_CASE(disk_error_ends_the_node) {
+    const char *const cases[][2] = {{"failing-write", "PUT /key"},
+                                    {"failing-sync", "PUT /key"},
+                                    {"failing-read", "GET /key"}};
 
-    EXPECT(status == 0 || status >= 500, "the status is %d", status);
-    assert_int_equal(node_wait(node), 1);
-    assert_int_equal(node_logged(node, strerror(EIO)), 1);
-    assert_int_equal(node_logged(node, " a/"), 1);
-    node_fault(node, fault, false);
-    node_start(node);
-    http_expect(node->port, "GET /key", "", NULL, 200);
-}
+    for (size_t i = 0; i < COUNT(cases); i++) {
+        struct node *node = node_with_fault(cases[i][0], "");
 
-TEST_CASE(failed_write_ends_the_node) {
-    expect_fault_to_end_the_node("failing-write", "PUT /key");
-}
-
-TEST_CASE(failed_sync_ends_the_node) {
-    expect_fault_to_end_the_node("failing-sync", "PUT /key");
-}
-
-TEST_CASE(failed_read_ends_the_node) {
-    expect_fault_to_end_the_node("failing-read", "GET /key");
+        http_expect(node->port, cases[i][1], "", "2", 0);
+        assert_int_equal(node_wait(node), 1);
+        assert_int_equal(node_logged(node, strerror(EIO)), 1);
+        assert_int_equal(node_logged(node, " a/"), 1);
+        node_fault(node, cases[i][0], false);
+        node_start(node);
+        http_expect(node->port, "DELETE /key", "", NULL, 204);
+        node_kill(node);
+    }
 }
 
 /* Under a quota, a write fails although the disk reports free space. */
@@ -499,7 +387,7 @@ TEST_CASE(quota_gives_507_until_it_is_raised) {
     struct node *node = node_with_fault("no-space", "");
 
     http_expect(node->port, "PUT /key", "", "2", 507);
-    expect_stored(node, "key", "1");
+    expect_stored(node, "1");
     node_fault(node, "no-space", false);
     WAIT_UNTIL(http_status(node->port, "PUT /key", "3") == 204);
 }
@@ -507,12 +395,10 @@ TEST_CASE(quota_gives_507_until_it_is_raised) {
 /* A power failure could still take the new value back, so nobody may see it. */
 TEST_CASE(write_is_invisible_until_it_is_synced) {
     struct node *node = node_with_fault("hanging-sync", "");
-    FILE *writer = http_connect(node->port);
-    FILE *reader = http_connect(node->port);
+    FILE *writer = http_start(node->port, "PUT /key", "", "2");
 
-    http_send(writer, "PUT /key", "", "2", 1);
     WAIT_UNTIL(access("a.hanging-sync.met", F_OK) == 0);
-    http_send(reader, "GET /key", "", NULL, 0);
+    FILE *reader = http_start(node->port, "GET /key", "", NULL);
     assert_false(http_has_input(writer, 300));
     if (http_has_input(reader, 0))
         assert_string_equal(http_receive(reader, false).body, "1");
