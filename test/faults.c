@@ -7,6 +7,7 @@
  *
  *     failing-sync, failing-write, failing-read   the call fails with EIO
  *     hanging-sync, hanging-read                  the call waits while it is on
+ *     hanging-rename   a rename takes effect, and then waits in the same way
  *     slow-sync        a sync takes three seconds
  *     no-space         a write fails with ENOSPC, although the disk has space
  *     fast-clock       the monotonic clock runs 30 times as fast
@@ -90,6 +91,13 @@ ssize_t pread64(int fd, void *data, size_t len, off64_t offset) {
     if (is_on("failing-read"))
         return failure(EIO);
     return REAL(pread64)(fd, data, len, offset);
+}
+
+int rename(const char *from, const char *to) {
+    int result = REAL(rename)(from, to);
+
+    hang_if("hanging-rename");
+    return result;
 }
 
 /* Switch fast-clock on before the node starts, because the clock jumps. */

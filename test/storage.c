@@ -64,6 +64,21 @@ static struct node *node_with_a_key(void) {
     return node;
 }
 
+/* Return a running node in which "key" is "1", and then switch a fault on. */
+static struct node *node_with_fault(const char *fault, const char *flags) {
+    struct node *node = node_new("a");
+
+    node->can_have_faults = true;
+    node->flags = flags;
+    node_start(node);
+    http_expect(node->port, "PUT /key", "", "1", 201);
+
+    /* The node writes to the header of a log shortly after each sync. */
+    sleep_ms(300);
+    node_fault(node, fault, true);
+    return node;
+}
+
 /* ---- Recovery */
 
 TEST_CASE(restart_keeps_etag_type_and_deletes) {
@@ -251,6 +266,22 @@ TEST_CASE(overwritten_and_deleted_values_give_their_space_back) {
     WAIT_UNTIL(logs_size() < MIB);
 }
 
+/* The node crashes right after the copy has become the log. If the header did
+ * not cover the records by then, damage would pass for a torn write. */
+TEST_CASE(corruption_is_detected_in_a_freshly_compacted_log) {
+    struct node *node = node_with_fault("hanging-rename", "");
+
+    http_expect(node->port, "PUT /key", "", repeated('v', 5 * MIB), 204);
+    http_expect(node->port, "PUT /key", "", "new-value", 204);
+    WAIT_UNTIL(logs_size() < MIB);
+    node_kill(node);
+    node_fault(node, "hanging-rename", false);
+
+    const char *path = log_containing("new-value");
+    file_flip_bit(path, file_size(path) - 1);
+    expect_refusal(node, text("%s is corrupt", path));
+}
+
 /* The node is paused while the requests queue up, so that each iteration of its
  * event loop then appends a record for every client. */
 TEST_CASE(compaction_keeps_up_with_many_writers) {
@@ -335,6 +366,39 @@ TEST_CASE(expiry_empties_a_full_disk) {
     expect_space(node, 24);
 }
 
+/* One log takes all the room, so its copy is far larger than the margin. */
+TEST_CASE(reserve_covers_the_copy_of_a_compaction) {
+    struct node *node = node_on_small_disk(24);
+    const char *value = repeated('v', MIB);
+    char key[16];
+
+    http_expect_many(node->port, "PUT /key", "-", 2000, 201);
+    shell("grep -ao 'key[0-9]*' a/00.log >keys");
+    FILE *keys = fopen("keys", "r");
+
+    /* The node measures its room ten times a second. */
+    do {
+        sleep_ms(100);
+        assert_int_equal(fscanf(keys, "%15s", key), 1);
+    } while (http_status(node->port, text("PUT /%s", key), value) != 507);
+    size_t full_size = file_size("a/00.log");
+
+    rewind(keys);
+    for (int i = 0; i < 3 && fscanf(keys, "%15s", key) == 1; i++)
+        http_expect(node->port, text("DELETE /%s", key), "", NULL, 204);
+    WAIT_UNTIL(file_size("a/00.log") < full_size);
+}
+
+/* A node must save its view before it can start, and that takes space. */
+TEST_CASE(leftover_copy_that_fills_the_disk_is_removed) {
+    struct node *node = node_on_small_disk(24);
+
+    node_stop(node);
+    shell("cat /dev/zero >a/%02d.copy 2>/dev/null", PARTITIONS - 1);
+    node_start(node);
+    expect_space(node, 24);
+}
+
 TEST_CASE(disk_that_another_program_fills_recovers) {
     struct node *node = node_on_small_disk(24);
 
@@ -347,21 +411,6 @@ TEST_CASE(disk_that_another_program_fills_recovers) {
 }
 
 /* ---- A faulty disk */
-
-/* Return a running node in which "key" is "1", and then switch a fault on. */
-static struct node *node_with_fault(const char *fault, const char *flags) {
-    struct node *node = node_new("a");
-
-    node->can_have_faults = true;
-    node->flags = flags;
-    node_start(node);
-    http_expect(node->port, "PUT /key", "", "1", 201);
-
-    /* The node writes to the header of a log shortly after each sync. */
-    sleep_ms(300);
-    node_fault(node, fault, true);
-    return node;
-}
 
 TEST_CASE(disk_error_ends_the_node) {
     const char *const cases[][2] = {{"failing-write", "PUT /key"},
