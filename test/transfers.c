@@ -139,9 +139,11 @@ TEST_CASE(stalled_transfers_give_way_to_others) {
         http_start(port, "GET /key", "", NULL);
         http_write(http_start(port, "PUT /x", length, NULL), noise, MIB);
     }
+    int64_t stalled_at = now_ms();
     http_expect(port, "PUT /small", "", "1", 201);
     assert_int_equal(upload(port, "PUT /large", VALUE_MAX), 201);
     expect_noise(http(port, "GET /large", "", NULL), VALUE_MAX);
+    assert_in_range(now_ms() - stalled_at, 0, PATIENCE_MS);
 }
 
 int main(void) {
