@@ -343,16 +343,20 @@ static void expect_space(const struct node *node, int megabytes) {
                    201);
 }
 
-/* The tombstones of such keys need two thirds of the space of the records. */
+/* The tombstones of such keys need two thirds of the space of the records. They
+ * must all fit even if no compaction finishes in the meantime. */
 TEST_CASE(full_disk_survives_a_crash_and_can_be_emptied) {
     struct node *node = node_on_small_disk(48);
     const char *key = repeated('k', 195);
     int count = disk_fill(node, key, "", repeated('v', 100));
 
+    node->can_have_faults = true;
     node_restart(node);
     http_expect(node->port, "GET /more", "", NULL, 404);
-    http_expect_many(node->port, text("GET /%s", key), NULL, count, 200);
+    http_expect_many(node->port, text("GET /%s", key), NULL, HTTP_BATCH, 200);
+    node_fault(node, "hanging-sync", true);
     http_expect_many(node->port, text("DELETE /%s", key), NULL, count, 204);
+    node_fault(node, "hanging-sync", false);
     expect_space(node, 48);
 }
 
