@@ -348,13 +348,18 @@ static void expect_space(const struct node *node, int megabytes) {
 TEST_CASE(full_disk_survives_a_crash_and_can_be_emptied) {
     struct node *node = node_on_small_disk(48);
     const char *key = repeated('k', 195);
-    int count = disk_fill(node, key, "", repeated('v', 100));
 
+    http_expect_many(node->port, "PUT /early", "1", 1000, 201);
+    int count = disk_fill(node, key, "", repeated('v', 100));
     node->can_have_faults = true;
     node_restart(node);
     http_expect(node->port, "GET /more", "", NULL, 404);
-    http_expect_many(node->port, text("GET /%s", key), NULL, HTTP_BATCH, 200);
+    http_expect_many(node->port, "GET /early", NULL, 1000, 200);
+
+    /* Give each log a sync that hangs, so that no copy can replace it. */
     node_fault(node, "hanging-sync", true);
+    http_expect_many(node->port, "DELETE /early", NULL, 1000, 204);
+    WAIT_UNTIL(node_logged(node, "too slow"));
     http_expect_many(node->port, text("DELETE /%s", key), NULL, count, 204);
     node_fault(node, "hanging-sync", false);
     expect_space(node, 48);
