@@ -3,75 +3,112 @@
  *
  * Each key of the load has one client, which makes one request at a time and
  * never writes the same value twice. So the client knows what a read must
- * return: the latest value that it has written or read. The only exception is a
- * write whose outcome is unknown, which may take effect once, at any time.
+ * return: the latest value that it has written or read. There are two
+ * exceptions. A write whose outcome is unknown may take effect once, at any
+ * time. And in a test of accept-loss, a value may come back once if the write
+ * that replaced it may have been lost.
  */
 #include "cluster.h"
 
 #include <pthread.h>
-#include <stdatomic.h>
 
 /* ---- etcd */
 
 struct member etcd[3];
+int etcd_count;
 const char *etcd_host = "127.0.0.1";
-static int etcd_count;
 
-char *etcd_url(const struct member *member) {
-    return text("http://%s:%d", etcd_host, member->port);
-}
-
-static char *etcd_peer_url(const struct member *member) {
-    return text("http://127.0.0.1:%d", member->peer_port);
-}
-
-static void etcd_create(int count) {
+static void etcd_create(void) {
+    const char *setting = getenv("ETCD_MEMBERS");
     const char *members = "";
 
-    etcd_count = count;
-    for (int i = 0; i < count; i++) {
+    etcd_count = setting != NULL ? atoi(setting) : 1;
+    EXPECT(etcd_count == 1 || etcd_count == 3, "ETCD_MEMBERS must be 1 or 3");
+    for (int i = 0; i < etcd_count; i++) {
         etcd[i] = (struct member){.name = text("etcd%d", i)};
         etcd[i].port = port_reserve();
         etcd[i].peer_port = port_reserve();
-        members = text("%s%s%s=%s", members, i > 0 ? "," : "", etcd[i].name,
-                       etcd_peer_url(&etcd[i]));
+        members = text("%s,%s=http://127.0.0.1:%d", members, etcd[i].name,
+                       etcd[i].peer_port);
     }
-
-    /* `etcdctl snapshot restore` takes the same flags. */
-    for (struct member *m = etcd; m < etcd + count; m++)
+    for (struct member *m = etcd; m < etcd + etcd_count; m++)
         m->flags = text("--name %s --data-dir %s --initial-cluster %s"
-                        " --initial-advertise-peer-urls %s",
-                        m->name, m->name, members, etcd_peer_url(m));
+                        " --initial-advertise-peer-urls http://127.0.0.1:%d",
+                        m->name, m->name, members + strlen(","), m->peer_port);
 }
 
-static bool etcd_is_healthy(const struct member *member) {
+char *etcd_urls(const char *host) {
+    char *urls = text("http://%s:%d", host, etcd[0].port);
+
+    for (int i = 1; i < etcd_count; i++)
+        urls = text("%s,http://%s:%d", urls, host, etcd[i].port);
+    return urls;
+}
+
+/* A short election lets a single member start sooner. Three members keep etcd's
+ * default, so that they still have no leader when an eviction is due. */
+static void member_spawn(struct member *m) {
+    char *url = text("http://%s:%d", etcd_host, m->port);
+
+    m->pid = process_start(
+        "exec etcd %s --listen-client-urls %s --advertise-client-urls %s"
+        " --listen-peer-urls http://127.0.0.1:%d --election-timeout %d"
+        " --logger zap --log-level error >>%s.log 2>&1",
+        m->flags, url, url, m->peer_port, etcd_count == 1 ? 500 : 1000,
+        m->name);
+}
+
+static bool member_is_healthy(const struct member *member) {
     EXPECT(process_is_running(member->pid), "%s has exited", member->name);
     return http_status(member->port, "GET /health", NULL) == 200;
 }
 
-void etcd_start(void) {
-    for (struct member *m = etcd; m < etcd + etcd_count; m++)
-        m->pid =
-            process_start("exec etcd %s --listen-client-urls http://%s:%d"
-                          " --advertise-client-urls %s --listen-peer-urls %s"
-                          " --heartbeat-interval 50 --election-timeout 500"
-                          " --logger zap --log-level error >>%s.log 2>&1",
-                          m->flags, etcd_host, m->port, etcd_url(m),
-                          etcd_peer_url(m), m->name);
-    for (struct member *m = etcd; m < etcd + etcd_count; m++)
-        WAIT_UNTIL(etcd_is_healthy(m));
+static bool member_is_leader(const struct member *member) {
+    char *metrics = http(member->port, "GET /metrics", "", NULL).body;
+
+    return strstr(metrics, "\netcd_server_is_leader 1") != NULL;
 }
 
-void etcd_kill(struct member *member) {
+static void member_kill(struct member *member) {
+    if (member->pid == 0)
+        return;
     kill(member->pid, SIGKILL);
     process_wait(member->pid);
+    member->pid = 0;
 }
 
-char *etcdctl(const struct member *member, const char *arguments) {
-    int code = shell("etcdctl --endpoints %s %s >etcdctl.out 2>etcdctl.log",
-                     etcd_url(member), arguments);
+void etcd_start(void) {
+    for (int i = 0; i < etcd_count; i++) {
+        if (etcd[i].pid == 0)
+            member_spawn(&etcd[i]);
+    }
+    for (int i = 0; i < etcd_count; i++)
+        WAIT_UNTIL(member_is_healthy(&etcd[i]));
+}
 
-    EXPECT(code == 0, "etcdctl %s has failed", arguments);
+void etcd_kill(void) {
+    for (int i = 0; i < etcd_count; i++)
+        member_kill(&etcd[i]);
+}
+
+/* Ask the members in turn, until one of them is the leader. */
+static struct member *etcd_leader(void) {
+    int i = 0;
+
+    WAIT_UNTIL(member_is_leader(&etcd[++i % etcd_count]));
+    return &etcd[i % etcd_count];
+}
+
+void etcd_kill_leader(void) {
+    if (etcd_count == 1)
+        return;
+    etcd_start();
+    member_kill(etcd_leader());
+}
+
+char *etcdctl(const char *arguments) {
+    MUST("etcdctl --endpoints 127.0.0.1:%d %s >etcdctl.out 2>etcdctl.log",
+         etcd_leader()->port, arguments);
     return file_read("etcdctl.out", NULL);
 }
 
@@ -87,19 +124,28 @@ struct node *node_named(char name) {
     return nodes[name - 'a'];
 }
 
-void cluster_create(int member_count) {
-    load_reset();
-    etcd_create(member_count);
+/* Return the names of the nodes that are running. */
+static char *running_names(void) {
+    char *names = text("%s", "");
 
-    char *flags = text("-etcd %s", etcd_url(&etcd[0]));
-    for (int i = 1; i < member_count; i++)
-        flags = text("%s,%s", flags, etcd_url(&etcd[i]));
+    for (const char *name = "abcde"; *name != '\0'; name++) {
+        if (node_named(*name)->pid != 0)
+            names = text("%s%c", names, *name);
+    }
+    return names;
+}
+
+void cluster_create(void) {
+    load_reset();
+    etcd_create();
+    etcd_start();
     a = node_new("a");
     b = node_new("b");
     c = node_new("c");
     d = node_new("d");
     e = node_new("e");
-    a->flags = b->flags = c->flags = d->flags = e->flags = flags;
+    a->flags = text("-etcd %s", etcd_urls("127.0.0.1"));
+    b->flags = c->flags = d->flags = e->flags = a->flags;
 }
 
 void cluster_spawn(const char *names) {
@@ -107,11 +153,14 @@ void cluster_spawn(const char *names) {
         node_spawn(node_named(*name));
 }
 
-void cluster_start(const char *names) {
-    cluster_create(1);
-    etcd_start();
+void cluster_add(const char *names) {
     cluster_spawn(names);
-    cluster_settle(names);
+    cluster_settle();
+}
+
+void cluster_start(const char *names) {
+    cluster_create();
+    cluster_add(names);
 }
 
 void cluster_kill(const char *names) {
@@ -121,45 +170,29 @@ void cluster_kill(const char *names) {
         node_kill(node_named(*name));
 }
 
-void cluster_wipe(const char *names) {
-    assert_int_equal(shell("rm -r [%s]", names), 0);
-}
-
-/* Return a page of a node without its white space. */
-static char *compact_page(const struct node *asked, const char *path) {
-    char *body = http(asked->port, text("GET %s", path), "", NULL).body;
-    size_t len = 0;
-
-    for (const char *from = body; *from != '\0'; from++) {
-        if (*from != ' ' && *from != '\n')
-            body[len++] = *from;
-    }
-    body[len] = '\0';
-    return body;
+static char *status_of(const struct node *asked) {
+    return http(asked->port, "GET /_cluster_status", "", NULL).body;
 }
 
 bool status_has(const struct node *asked, const char *part) {
-    return strstr(compact_page(asked, "/_cluster_status"), part) != NULL;
+    return strstr(status_of(asked), part) != NULL;
 }
 
 long status_view(const struct node *asked) {
-    char *view = strstr(compact_page(asked, "/_cluster_status"), "\"view\":");
+    char *view = strstr(status_of(asked), "\"view\":");
 
     return view != NULL ? atol(view + strlen("\"view\":")) : 0;
 }
 
 int status_chains_with(const struct node *asked, const struct node *replica) {
-    char *chains = strstr(compact_page(asked, "/_cluster_status"), "chains");
+    char *chains = strstr(status_of(asked), "chains");
 
     EXPECT(chains != NULL, "node %s has no status", asked->name);
     return occurrences(chains, text("\"%s\"", replica->name));
 }
 
-char *replicas_of(const struct node *asked, const char *key) {
-    return compact_page(asked, text("/_nodes%s", key));
-}
-
-static bool cluster_is_settled(const char *names) {
+static bool cluster_is_settled(void) {
+    char *names = running_names();
     int count = (int)strlen(names);
 
     for (const char *name = names; *name != '\0'; name++) {
@@ -168,7 +201,7 @@ static bool cluster_is_settled(const char *names) {
         EXPECT(process_is_running(node->pid), "node %c has exited", *name);
         if (http_status(node->port, "GET /_ready", NULL) != 200)
             return false;
-        char *status = compact_page(node, "/_cluster_status");
+        char *status = status_of(node);
         if (strstr(status, "\"moving\":0,") == NULL)
             return false;
         if (occurrences(status, "\"status\":") != count)
@@ -179,9 +212,9 @@ static bool cluster_is_settled(const char *names) {
     return true;
 }
 
-void cluster_settle(const char *names) {
+void cluster_settle(void) {
     /* The extra sleep leaves the processor to the nodes. */
-    WAIT_UNTIL((sleep_ms(50), cluster_is_settled(names)));
+    WAIT_UNTIL((sleep_ms(50), cluster_is_settled()));
 }
 
 /* ---- Single requests */
@@ -246,59 +279,85 @@ void bulk_expect(const struct node *node, int count, size_t len) {
 
 /* ---- Load */
 
-#define CLIENTS      4
-#define KEYS         32   /* Each client has so many. */
-#define WRITES_MAX   1000 /* No test writes a key so often. */
-#define PROGRESS     10   /* The number of writes in load_progress(). */
-#define PACE_MS      25
-#define STATUS_LIMIT 600
+#define CLIENTS    4
+#define KEYS       32   /* Each client has so many. */
+#define WRITES_MAX 1000 /* No test writes a key so often. */
+#define PROGRESS   10   /* The number of writes in load_progress(). */
+#define PACE_MS    25
 
 /* The contract promises 1 s and 3 s. A busy machine gets twice as long. */
 #define SEAMLESS_PAUSE_MS 2000
 #define FAILOVER_PAUSE_MS 6000
 
+/* An election takes up to 2 s, and a node asks etcd again every 0.5 s. */
+#define ELECTION_MS 2500
+
 /* The values of a key are the numbers from 1 on, and 0 means "absent". */
 struct key {
-    char path[32];
     int last_sent;
     int current;
-    bool is_uncertain[WRITES_MAX];
-};
-
-/* What a client has seen since load_start(). */
-struct observations {
-    int reads[STATUS_LIMIT]; /* The number of responses with each status. */
-    int writes[STATUS_LIMIT];
-    int64_t longest_ms;
-    const char *violation; /* It describes a wrong response, or is NULL. */
+    bool may_appear[WRITES_MAX]; /* A value may replace `current`, once. */
 };
 
 static struct client {
     pthread_t thread;
     unsigned seed;
     struct key keys[KEYS];
-    struct observations seen;
-    atomic_int acknowledged;
+    _Atomic int acknowledged;
+    int64_t longest_ms; /* The duration of its slowest request. */
 } clients[CLIENTS];
 
+_Atomic bool load_may_be_lost;
+static _Atomic bool load_is_running;
 static const char *load_names;
-static atomic_bool load_is_running;
+static enum tolerance load_tolerance;
+static char *_Atomic violation; /* It describes a wrong response, or is NULL. */
 
-/* Read a key, or write it if there is a body, and record the response. */
+static bool is_tolerated(int status, bool is_write) {
+    switch (status) {
+    case 200:
+    case 404:
+        return !is_write;
+    case 201:
+    case 204:
+        return is_write;
+    case 504:
+        return is_write &&
+               (load_tolerance == FAILOVER || load_tolerance == OUTAGE);
+    case 507:
+        return is_write && load_tolerance == FULL_DISK;
+    case 0:
+    case 503:
+        return load_tolerance == OUTAGE;
+    default:
+        return false;
+    }
+}
+
+/* Read a key, or write it if there is a body, and check the status. */
 static struct response client_request(struct client *client,
                                       const struct node *node,
                                       const struct key *key, const char *body) {
-    char *line = text("%s %s", body != NULL ? "PUT" : "GET", key->path);
-    int *counts = body != NULL ? client->seen.writes : client->seen.reads;
+    char *line = text("%s /load/%td/%td", body != NULL ? "PUT" : "GET",
+                      client - clients, key - client->keys);
     int64_t began_at = now_ms();
     struct response response = http(node->port, line, "", body);
     int64_t duration_ms = now_ms() - began_at;
 
-    counts[response.status % STATUS_LIMIT]++;
-    if (duration_ms > client->seen.longest_ms)
-        client->seen.longest_ms = duration_ms;
+    if (!is_tolerated(response.status, body != NULL))
+        violation = text("%s on %s got %d %s", line, node->name,
+                         response.status, response.body);
+    if (duration_ms > client->longest_ms)
+        client->longest_ms = duration_ms;
     free(line);
     return response;
+}
+
+/* If the new value may be lost, the old one may come back. */
+static void key_change(struct key *key, int value) {
+    key->may_appear[key->current] = load_may_be_lost;
+    key->may_appear[value] = false;
+    key->current = value;
 }
 
 static void client_read(struct client *client, const struct node *node,
@@ -309,14 +368,11 @@ static void client_read(struct client *client, const struct node *node,
     response_free(response);
     if (response.status != 200 && response.status != 404)
         return;
-    if (value > 0 && value < WRITES_MAX && key->is_uncertain[value]) {
-        key->is_uncertain[value] = false;
-        key->current = value;
-    }
+    if (value >= 0 && value < WRITES_MAX && key->may_appear[value])
+        key_change(key, value);
     if (value != key->current)
-        client->seen.violation =
-            text("%s has %d instead of %d on node %s", key->path, value,
-                 key->current, node->name);
+        violation = text("a read on %s got the value %d instead of %d",
+                         node->name, value, key->current);
 }
 
 static void client_write(struct client *client, const struct node *node,
@@ -327,14 +383,14 @@ static void client_write(struct client *client, const struct node *node,
     char *body = text("%d", value);
     struct response response = client_request(client, node, key, body);
 
-    if (response.status == 201 && key->current != 0)
-        client->seen.violation = text("%s was lost before a PUT", key->path);
+    if (response.status == 201 && key->current != 0 && !key->may_appear[0])
+        violation = text("a write on %s found its key missing", node->name);
     if (response.status == 201 || response.status == 204) {
-        key->current = value;
+        key_change(key, value);
         client->acknowledged++;
     }
     if (response.status == 504 || response.status == 0)
-        key->is_uncertain[value] = true;
+        key->may_appear[value] = true;
     response_free(response);
     free(body);
 }
@@ -373,104 +429,66 @@ static void load_join(void) {
 /* Forget the previous test. If it has failed, its clients are still running. */
 static void load_reset(void) {
     load_join();
-    memset(clients, 0, sizeof clients);
-    for (int i = 0; i < CLIENTS; i++) {
-        clients[i].seed = (unsigned)i;
-        for (int k = 0; k < KEYS; k++)
-            sprintf(clients[i].keys[k].path, "/load/%d/%d", i, k);
-    }
+    for (unsigned i = 0; i < CLIENTS; i++)
+        clients[i] = (struct client){.seed = i};
+    load_may_be_lost = false;
+    violation = NULL;
 }
 
 static void load_wait_for_writes(int count) {
     for (int i = 0; i < CLIENTS; i++)
         clients[i].acknowledged = 0;
     for (int i = 0; i < CLIENTS; i++)
-        WAIT_UNTIL(clients[i].acknowledged >= count);
+        WAIT_UNTIL(clients[i].acknowledged >= count || violation != NULL);
+    EXPECT(violation == NULL, "%s", violation);
 }
 
-void load_start(const char *names) {
+void load_start(const char *names, enum tolerance tolerance) {
     bool is_first = clients[0].keys[0].last_sent == 0;
 
     assert_false(load_is_running);
     load_names = names;
+    load_tolerance = tolerance;
     load_is_running = true;
     for (struct client *each = clients; each < clients + CLIENTS; each++) {
-        each->seen = (struct observations){0};
+        each->longest_ms = 0;
         assert_int_equal(pthread_create(&each->thread, NULL, client_main, each),
                          0);
     }
     load_wait_for_writes(is_first ? KEYS : PROGRESS);
+    etcd_kill_leader();
 }
 
 void load_progress(void) {
     load_wait_for_writes(PROGRESS);
 }
 
-static bool is_tolerated(enum tolerance tolerance, int status, bool is_write) {
-    switch (status) {
-    case 200:
-    case 404:
-        return !is_write;
-    case 201:
-    case 204:
-        return is_write;
-    case 504:
-        return is_write && (tolerance == FAILOVER || tolerance == OUTAGE);
-    case 507:
-        return is_write && tolerance == FULL_DISK;
-    case 0:
-    case 503:
-        return tolerance == OUTAGE;
-    default:
-        return false;
-    }
-}
-
-/* Fail the test if a client has seen a wrong value or a forbidden status. */
-static void responses_judge(const struct observations *seen,
-                            enum tolerance tolerance) {
-    EXPECT(seen->violation == NULL, "%s", seen->violation);
-    for (int status = 0; status < STATUS_LIMIT; status++) {
-        if (!is_tolerated(tolerance, status, false))
-            EXPECT(seen->reads[status] == 0, "a read got %d", status);
-        if (!is_tolerated(tolerance, status, true))
-            EXPECT(seen->writes[status] == 0, "a write got %d", status);
-    }
-}
-
-void load_stop(enum tolerance tolerance) {
+void load_stop(void) {
+    int election_ms = etcd_count > 1 ? ELECTION_MS : 0;
     int64_t longest_ms = 0;
-    int uncertain = 0;
 
+    load_progress();
     load_join();
+    EXPECT(violation == NULL, "%s", violation);
     for (int i = 0; i < CLIENTS; i++) {
-        responses_judge(&clients[i].seen, tolerance);
-        uncertain += clients[i].seen.writes[504];
-        if (clients[i].seen.longest_ms > longest_ms)
-            longest_ms = clients[i].seen.longest_ms;
+        if (clients[i].longest_ms > longest_ms)
+            longest_ms = clients[i].longest_ms;
     }
-    print_message("The longest pause was %d ms, and %d writes got 504.\n",
-                  (int)longest_ms, uncertain);
-    if (tolerance == FAILOVER)
-        assert_in_range(longest_ms, 0, FAILOVER_PAUSE_MS);
-    if (tolerance == SEAMLESS)
-        assert_in_range(longest_ms, 0, SEAMLESS_PAUSE_MS);
+    print_message("The longest pause was %d ms.\n", (int)longest_ms);
+    if (load_tolerance == FAILOVER)
+        assert_in_range(longest_ms, 0, FAILOVER_PAUSE_MS + election_ms);
+    if (load_tolerance == SEAMLESS)
+        assert_in_range(longest_ms, 0, SEAMLESS_PAUSE_MS + election_ms);
 }
 
-void load_verify(const char *names) {
-    assert_false(load_is_running);
-    for (struct client *each = clients; each < clients + CLIENTS; each++) {
-        each->seen = (struct observations){0};
-        for (int k = 0; k < KEYS; k++) {
-            for (const char *name = names; *name != '\0'; name++)
+void load_finish(void) {
+    load_stop();
+    load_tolerance = SEAMLESS;
+    for (const char *name = running_names(); *name != '\0'; name++) {
+        for (struct client *each = clients; each < clients + CLIENTS; each++) {
+            for (int k = 0; k < KEYS; k++)
                 client_read(each, node_named(*name), &each->keys[k]);
-            responses_judge(&each->seen, SEAMLESS);
+            EXPECT(violation == NULL, "%s", violation);
         }
     }
-}
-
-void load_finish(enum tolerance tolerance) {
-    load_progress();
-    load_stop(tolerance);
-    load_verify(load_names);
 }

@@ -5,9 +5,13 @@
  * whose letters are in that string. A typical test reads like this:
  *
  *     cluster_start("abc");
- *     load_start("ab");
+ *     load_start("ab", FAILOVER);
  *     node_kill(c);
- *     load_finish(FAILOVER);
+ *     load_finish();
+ *
+ * etcd normally has one member. With ETCD_MEMBERS=3 in the environment it has
+ * three, and load_start() ends by killing their leader. The fault that the test
+ * injects next thus meets an etcd that is in the middle of an election.
  */
 #ifndef CLUSTER_H
 #define CLUSTER_H
@@ -16,26 +20,38 @@
 
 #include "../ring.h"
 
+/* Run a shell command that must succeed. */
+#define MUST(...) assert_int_equal(shell(__VA_ARGS__), 0)
+
 /* ---- etcd. The programs etcd and etcdctl come from PATH. */
 
 struct member {
     const char *name; /* The data directory is NAME, and the log NAME.log. */
     int port;
     int peer_port;
-    pid_t pid;
-    const char *flags; /* A test may add to these before etcd_start(). */
+    pid_t pid;         /* It is 0 while the member is not running. */
+    const char *flags; /* `etcdctl snapshot restore` takes the same flags. */
 };
 
 extern struct member etcd[3];
+extern int etcd_count;
 extern const char *etcd_host; /* The address that etcd listens on. */
 
-/* Start all members, and wait until they work. */
+/* Start the members that are not running, and wait until all of them work. */
 void etcd_start(void);
-void etcd_kill(struct member *member);
-char *etcd_url(const struct member *member);
 
-/* Run etcdctl on a member, and return its output. It must succeed. */
-char *etcdctl(const struct member *member, const char *arguments);
+/* Kill all members. */
+void etcd_kill(void);
+
+/* Restart the previous victim, and kill the leader. This function does nothing
+ * if etcd has only one member. A test calls it before its second fault. */
+void etcd_kill_leader(void);
+
+/* Return the value of -etcd for a node that reaches etcd at this host. */
+char *etcd_urls(const char *host);
+
+/* Run etcdctl on the leader, and return its output. It must succeed. */
+char *etcdctl(const char *arguments);
 
 /* ---- The cluster */
 
@@ -48,34 +64,28 @@ extern struct node *a, *b, *c, *d, *e;
 
 struct node *node_named(char name);
 
-/* Set up etcd and the nodes, but start nothing. */
-void cluster_create(int member_count);
+/* Start etcd, and set up the nodes without starting them. */
+void cluster_create(void);
 
 /* Start the named nodes at the same time, and do not wait for them. */
 void cluster_spawn(const char *names);
 
-/* Wait until exactly these nodes are in the cluster, all of them are ready, and
- * all chains are as the ring wants them. */
-void cluster_settle(const char *names);
+/* Wait until exactly the running nodes are in the cluster, all of them are
+ * ready, and all chains are as the ring wants them. */
+void cluster_settle(void);
 
-/* Do all of the above, with an etcd of one member. */
+/* Spawn the named nodes and settle. cluster_start() first creates a cluster. */
+void cluster_add(const char *names);
 void cluster_start(const char *names);
 
 /* Kill the nodes at one moment, so that none sees the end of another. */
 void cluster_kill(const char *names);
 
-/* Delete the data directories of nodes that are not running. */
-void cluster_wipe(const char *names);
-
-/* These functions ask a node for /_cluster_status. status_has() ignores white
- * space, and status_view() returns 0 while the node is starting. */
+/* These functions ask a node for /_cluster_status. status_view() returns 0
+ * while the node is starting. */
 bool status_has(const struct node *asked, const char *part);
 long status_view(const struct node *asked);
 int status_chains_with(const struct node *asked, const struct node *replica);
-
-/* Return the address of a key's head, followed by those of its other replicas,
- * as /_nodes prints them. */
-char *replicas_of(const struct node *asked, const char *key);
 
 /* ---- Single requests. A key is written with its slash, as in "/key". */
 
@@ -105,20 +115,20 @@ enum tolerance {
     OUTAGE     /* Any pause, 503, 504 and broken connections. */
 };
 
+/* While this is set, an acknowledged write may later turn out to be lost. */
+extern _Atomic bool load_may_be_lost;
+
 /* Start the clients, and return once they have written all of their keys. A
  * second load in the same test goes on with the same keys. */
-void load_start(const char *names);
+void load_start(const char *names, enum tolerance tolerance);
 
 /* Wait until each client has had a number of further writes acknowledged. */
 void load_progress(void);
 
-/* Stop the clients, and judge what they have seen. */
-void load_stop(enum tolerance tolerance);
+/* Wait for progress, stop the clients, and judge what they have seen. */
+void load_stop(void);
 
-/* Read all keys of the stopped clients through each of the named nodes. */
-void load_verify(const char *names);
-
-/* Call the three functions above, with the nodes of load_start(). */
-void load_finish(enum tolerance tolerance);
+/* Call load_stop(), and then read all keys through each running node. */
+void load_finish(void);
 
 #endif

@@ -3,144 +3,88 @@
  */
 #include "cluster.h"
 
-#include <pthread.h>
-#include <sys/stat.h>
-
 /* ---- A bad disk */
 
-/* Start a, b and c, and make it possible to give c a bad disk. */
-static void cluster_start_with_faults(void) {
-    cluster_create(1);
-    c->can_have_faults = true;
-    etcd_start();
-    cluster_spawn("abc");
-    cluster_settle("abc");
-}
-
-static void test_node_with_a_hanging_disk_retires(void) {
-    cluster_start_with_faults();
-    load_start("ab");
-    node_fault(c, "hanging-sync", true);
-    WAIT_UNTIL(status_chains_with(a, c) == 0);
-    load_progress();
-
-    node_fault(c, "hanging-sync", false);
-    cluster_settle("abc");
-    load_finish(FAILOVER);
-    load_verify("c");
-}
-
-/* Each sync does finish. If the node came back whenever one had, its clients
- * would pause again and again. */
-static void test_node_with_a_slow_disk_stays_out(void) {
+/* Each slow sync does finish. If the node came back whenever one had, its
+ * clients would pause again and again. */
+static void node_with_a_hanging_or_slow_disk_stays_out(void) {
+    static const char *const faults[] = {"hanging-sync", "slow-sync"};
     enum { TWO_SYNCS_MS = 6000 };
 
-    cluster_start_with_faults();
-    load_start("ab");
-    node_fault(c, "slow-sync", true);
-    WAIT_UNTIL(status_chains_with(a, c) == 0);
-    int returns = node_logged(a, "c has begun to catch up");
-    sleep_ms(TWO_SYNCS_MS);
-    assert_int_equal(node_logged(a, "c has begun to catch up"), returns);
+    cluster_create();
+    c->can_have_faults = true;
+    cluster_add("abc");
+    for (size_t i = 0; i < COUNT(faults); i++) {
+        load_start("ab", FAILOVER);
+        node_fault(c, faults[i], true);
+        WAIT_UNTIL(status_chains_with(a, c) == 0);
+        int returns = node_logged(a, "c has begun to catch up");
+        load_progress();
+        sleep_ms(TWO_SYNCS_MS);
+        assert_int_equal(node_logged(a, "c has begun to catch up"), returns);
 
-    node_fault(c, "slow-sync", false);
-    cluster_settle("abc");
-    load_finish(FAILOVER);
+        node_fault(c, faults[i], false);
+        cluster_settle();
+        load_finish();
+    }
 }
 
-static void test_node_with_a_disk_error_exits(void) {
-    cluster_start_with_faults();
-    load_start("ab");
+static void node_with_a_disk_error_exits(void) {
+    cluster_create();
+    c->can_have_faults = true;
+    cluster_add("abc");
+    load_start("ab", FAILOVER);
     node_fault(c, "failing-sync", true);
     assert_int_equal(node_wait(c), 1);
-    assert_true(node_logged(c, strerror(EIO)) > 0);
-    load_finish(FAILOVER);
+    assert_int_equal(node_logged(c, strerror(EIO)), 1);
+    load_finish();
 }
 
-static long file_size(const char *path) {
-    struct stat status;
+static void node_with_a_corrupt_record_exits_and_is_refilled(void) {
+    cluster_start("abc");
+    put(a, "/key", "precious");
+    MUST("printf %%s $(grep -l precious c/*.log) >found");
+    char *log = file_read("found", NULL);
 
-    assert_int_equal(stat(path, &status), 0);
-    return status.st_size;
-}
+    load_start("ab", FAILOVER);
+    MUST("offset=$(grep -abo precious %s | cut -d : -f 1);"
+         " printf P | dd of=%s bs=1 seek=$offset conv=notrunc 2>dd.log",
+         log, log);
+    assert_int_equal(http_status(c->port, "GET /key", NULL), 0);
+    assert_int_equal(node_wait(c), 1);
+    assert_int_equal(node_logged(c, text("%s is corrupt", log)), 1);
+    assert_int_equal(node_logged(c, "move it away"), 1);
+    load_progress();
 
-/* When the tail restarts, it names its last record, and the head cannot read
- * its own copy of that record. If the head took that for a mismatch, the tail
- * would give up the only good log. The large value keeps the head busy, so that
- * it does not run into the damage again at once. */
-static void test_corrupt_head_does_not_erase_the_tail(void) {
-    cluster_start("ab");
-    bulk_put(a, 1, 5 * MIB);
-    char *replicas = replicas_of(a, text("/bulk/%zu/00000", 5 * MIB));
-    bool a_is_head = atoi(strchr(replicas, ':') + 1) == a->port;
-    struct node *head = a_is_head ? a : b;
-    struct node *tail = a_is_head ? b : a;
-    shell("printf %%s $(ls -S %s/*.log | head -n 1) >largest", head->name);
-    char *log = file_read("largest", NULL);
-
-    /* Write keys until one lands in the same log, and erase its record. */
-    long size = file_size(log);
-    char *key = NULL;
-    for (int i = 0; file_size(log) == size; i++) {
-        key = text("/key%d", i);
-        put(a, key, "precious");
-    }
-    shell("dd if=/dev/zero of=%s bs=1 seek=%ld count=%ld conv=notrunc 2>dd.log",
-          log, size, file_size(log) - size);
-
-    node_kill(tail);
-    node_spawn(tail);
-    assert_int_equal(node_wait(head), 1);
-    assert_int_equal(node_logged(head, text("%s is corrupt", log)), 1);
     assert_int_equal(unlink(log), 0);
-    node_spawn(head);
-    cluster_settle("ab");
-    expect_read(head, key, "precious");
-    bulk_expect(head, 1, 5 * MIB);
+    cluster_add("c");
+    expect_read(c, "/key", "precious");
+    load_finish();
 }
 
 /* ---- A full disk */
 
 /* Make a request about the key with this number, and return the status. The
  * key is so long that a tombstone is nearly as large as the record. */
-static int long_key_request(FILE *connection, const char *method, int number,
-                            const char *body) {
-    char line[1100];
-
-    snprintf(line, sizeof line, "%s /%01000d", method, number);
-    http_send(connection, line, "", body, body != NULL ? strlen(body) : 0);
-    struct response response = http_receive(connection, false);
-    response_free(response);
-    return response.status;
-}
-
-/* Write keys until the disk is full, and return how many there are. */
-static int disk_fill(FILE *connection) {
-    for (int count = 0;; count++) {
-        int status = long_key_request(connection, "PUT", count, "value");
-        if (status == 507)
-            return count;
-        assert_int_equal(status, 201);
-    }
+static int long_key_request(const char *method, int number, const char *body) {
+    return http_status(a->port, text("%s /%01000d", method, number), body);
 }
 
 /* Start etcd, and arrange for c to have a disk of 16 MiB. */
 static void cluster_create_with_small_disk(void) {
     if (shell("mkdir c && unshare -rm mount -t tmpfs none c 2>mount.log") != 0)
         test_skip("this system does not allow `unshare -rm mount`");
-    cluster_create(1);
+    cluster_create();
     a->flags = b->flags = c->flags = text("%s -sync second", a->flags);
     c->prefix = "unshare -rm sh -c"
                 " 'mount -t tmpfs -o size=16m none c && exec \"$@\"' sh";
-    etcd_start();
 }
 
 /* If the node went on copying until a write failed, it would have to exit. So
  * would all nodes that take over from a decommissioned one on tight disks. */
-static void test_new_node_takes_only_what_fits(void) {
+static void new_node_takes_only_what_fits(void) {
     cluster_create_with_small_disk();
-    cluster_spawn("ab");
-    cluster_settle("ab");
+    cluster_add("ab");
     bulk_put(a, 400, 60000);
     cluster_spawn("c");
     WAIT_UNTIL(node_logged(a, "c retires") > 0);
@@ -149,27 +93,29 @@ static void test_new_node_takes_only_what_fits(void) {
 }
 
 /* Only c has a small disk. The others must refuse writes on its behalf. */
-static void test_deletes_free_the_full_disk_of_one_node(void) {
+static void deletes_free_the_full_disk_of_one_node(void) {
     cluster_create_with_small_disk();
-    cluster_spawn("abc");
-    cluster_settle("abc");
-    load_start("ab");
+    cluster_add("abc");
+    load_start("ab", FULL_DISK);
 
-    FILE *connection = http_connect(a->port);
-    int count = disk_fill(connection);
+    int count = 0;
+    int status;
+    while ((status = long_key_request("PUT", count, "value")) == 201)
+        count++;
+    assert_int_equal(status, 507);
     assert_in_range(count, 1000, 16000);
-    assert_int_equal(long_key_request(connection, "GET", 0, NULL), 200);
+
+    etcd_kill_leader();
+    assert_int_equal(long_key_request("GET", 0, NULL), 200);
     for (int i = 0; i < count; i++)
-        assert_int_equal(long_key_request(connection, "DELETE", i, NULL), 204);
+        assert_int_equal(long_key_request("DELETE", i, NULL), 204);
 
     /* At least half of the space comes back. */
-    WAIT_UNTIL(long_key_request(connection, "PUT", 0, "value") == 201);
+    WAIT_UNTIL(long_key_request("PUT", 0, "value") == 201);
     char *value = text("%100000s", "");
     for (int i = 1; i < count / 200; i++)
-        WAIT_UNTIL(long_key_request(connection, "PUT", i, value) == 201);
-    fclose(connection);
-    load_stop(FULL_DISK);
-    load_verify("abc");
+        WAIT_UNTIL(long_key_request("PUT", i, value) == 201);
+    load_finish();
 }
 
 /* ---- Large values */
@@ -177,73 +123,39 @@ static void test_deletes_free_the_full_disk_of_one_node(void) {
 #define TRANSFERS 30
 #define VALUE_LEN (16 * MIB)
 
-static char large_value[VALUE_LEN];
+/* Run curl for all keys at the same time, through node a. `rest` is the shell
+ * text that follows the URL. */
+static void transfers_run(const char *rest) {
+    pid_t pids[TRANSFERS];
 
-struct transfer {
-    pthread_t thread;
-    const char *line;
-    bool is_upload;
-    int status;
-    bool is_intact; /* The response has large_value as its body. */
-};
-
-static void *transfer_main(void *argument) {
-    struct transfer *transfer = argument;
-    const char *body = transfer->is_upload ? large_value : NULL;
-    FILE *connection = http_connect(a->port);
-
-    http_send(connection, transfer->line, "", body, body ? VALUE_LEN : 0);
-    struct response response = http_receive(connection, false);
-    transfer->status = response.status;
-    transfer->is_intact = response.len == VALUE_LEN &&
-                          memcmp(response.body, large_value, VALUE_LEN) == 0;
-    response_free(response);
-    if (connection != NULL)
-        fclose(connection);
-    return NULL;
-}
-
-/* Upload or download all values at the same time, through node a. */
-static void transfers_run(bool is_upload) {
-    struct transfer transfers[TRANSFERS];
-
-    for (int i = 0; i < TRANSFERS; i++) {
-        transfers[i] = (struct transfer){.is_upload = is_upload};
-        transfers[i].line = text("%s /%d", is_upload ? "PUT" : "GET", i);
-        pthread_create(&transfers[i].thread, NULL, transfer_main,
-                       &transfers[i]);
-    }
     for (int i = 0; i < TRANSFERS; i++)
-        pthread_join(transfers[i].thread, NULL);
-    for (int i = 0; i < TRANSFERS; i++) {
-        assert_int_equal(transfers[i].status, is_upload ? 201 : 200);
-        assert_true(is_upload || transfers[i].is_intact);
-    }
+        pids[i] = process_start("curl -fsS --noproxy '*' 127.0.0.1:%d/%d %s",
+                                a->port, i, rest);
+    for (int i = 0; i < TRANSFERS; i++)
+        assert_int_equal(process_wait(pids[i]), 0);
 }
 
-/* Return the most memory that a node has ever used. Only Linux tells. */
+/* Return the most memory that a node has ever used. */
 static size_t peak_memory_bytes(const struct node *node) {
     char *status = file_read(text("/proc/%d/status", (int)node->pid), NULL);
     char *peak = strstr(status, "VmHWM:");
 
-    return peak != NULL ? strtoul(peak + strlen("VmHWM:"), NULL, 10) * 1024 : 0;
+    assert_non_null(peak);
+    return strtoul(peak + strlen("VmHWM:"), NULL, 10) * 1024;
 }
 
-static void test_thirty_clients_transfer_the_largest_values(void) {
-    for (size_t i = 0; i < VALUE_LEN; i++)
-        large_value[i] = (char)(i % 251);
-    cluster_create(1);
+static void thirty_clients_transfer_the_largest_values(void) {
+    MUST("head -c %zu /dev/urandom >value", VALUE_LEN);
+    cluster_create();
     a->prefix = b->prefix = c->prefix = PLAIN_SERVER;
-    etcd_start();
-    cluster_spawn("abc");
-    cluster_settle("abc");
+    cluster_add("abc");
     long view = status_view(a);
 
-    load_start("abc");
-    transfers_run(true);
-    transfers_run(false);
+    load_start("abc", BUSY);
+    transfers_run("-H Expect: -T value");
+    transfers_run("| cmp - value");
     assert_int_equal(status_view(a), view);
-    load_finish(BUSY);
+    load_finish();
     for (const char *name = "abc"; *name != '\0'; name++)
         assert_in_range(peak_memory_bytes(node_named(*name)), 0,
                         TRANSFERS * VALUE_LEN * 3 / 4);
@@ -251,13 +163,12 @@ static void test_thirty_clients_transfer_the_largest_values(void) {
 
 int main(void) {
     static const struct test tests[] = {
-        TEST(test_node_with_a_hanging_disk_retires),
-        TEST(test_node_with_a_slow_disk_stays_out),
-        TEST(test_node_with_a_disk_error_exits),
-        TEST(test_corrupt_head_does_not_erase_the_tail),
-        TEST(test_new_node_takes_only_what_fits),
-        TEST(test_deletes_free_the_full_disk_of_one_node),
-        TEST(test_thirty_clients_transfer_the_largest_values),
+        TEST(node_with_a_hanging_or_slow_disk_stays_out),
+        TEST(node_with_a_disk_error_exits),
+        TEST(node_with_a_corrupt_record_exits_and_is_refilled),
+        TEST(new_node_takes_only_what_fits),
+        TEST(deletes_free_the_full_disk_of_one_node),
+        TEST(thirty_clients_transfer_the_largest_values),
     };
 
     return tests_run(tests, COUNT(tests));

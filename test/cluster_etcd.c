@@ -7,7 +7,6 @@
 #include "cluster.h"
 
 #include <arpa/inet.h>
-#include <pthread.h>
 #include <sys/socket.h>
 
 #define CURE   "put estoraje/view <a/view"
@@ -15,73 +14,48 @@
 
 /* ---- etcd is unavailable */
 
-static void test_slow_or_dead_etcd_goes_unnoticed(void) {
+static void etcd_signal(int signal_number) {
+    for (int i = 0; i < etcd_count; i++) {
+        if (etcd[i].pid != 0)
+            kill(etcd[i].pid, signal_number);
+    }
+}
+
+static void slow_or_dead_etcd_goes_unnoticed(void) {
     cluster_start("abc");
-    load_start("abc");
-    kill(etcd->pid, SIGSTOP);
+    load_start("abc", SEAMLESS);
+    etcd_signal(SIGSTOP);
     WAIT_UNTIL(node_logged(a, "etcd is unavailable") > 0);
     assert_true(status_has(a, "\"etcd\":false"));
-    etcd_kill(etcd);
+    etcd_kill();
     load_progress();
 
     etcd_start();
     WAIT_UNTIL(node_logged(a, "etcd is back") > 0);
-    node_spawn(d);
-    cluster_settle("abcd");
-    load_finish(SEAMLESS);
+    cluster_add("d");
+    load_finish();
     assert_int_equal(node_logged(a, ADVICE), 0);
 }
 
 /* Without etcd, the others cannot evict the node, and must not act as if. */
-static void test_failover_waits_for_etcd(void) {
+static void failover_waits_for_etcd(void) {
     cluster_start("abc");
-    load_start("ab");
-    etcd_kill(etcd);
+    load_start("ab", OUTAGE);
+    etcd_kill();
     node_kill(c);
     WAIT_UNTIL(http_status(a->port, "GET /_ready", NULL) == 503);
     assert_int_equal(status_chains_with(a, c), PARTITIONS);
 
     etcd_start();
-    load_finish(OUTAGE);
+    load_finish();
     assert_int_equal(status_chains_with(a, c), 0);
-}
-
-static struct member *etcd_leader(void) {
-    for (struct member *m = etcd; m < etcd + COUNT(etcd); m++) {
-        char *metrics = http(m->port, "GET /metrics", "", NULL).body;
-        if (strstr(metrics, "\netcd_server_is_leader 1") != NULL)
-            return m;
-    }
-    return NULL;
-}
-
-/* A machine runs a node and a member of etcd, and they die together. */
-static void test_node_dies_with_the_leader_of_etcd(void) {
-    struct member *leader;
-
-    cluster_create(3);
-    etcd_start();
-    cluster_spawn("abc");
-    cluster_settle("abc");
-    load_start("ab");
-    WAIT_UNTIL((leader = etcd_leader()) != NULL);
-    etcd_kill(leader);
-    node_kill(c);
-    load_finish(FAILOVER);
-
-    load_start("ab");
-    cluster_spawn("cd");
-    cluster_settle("abcd");
-    load_finish(SEAMLESS);
-    load_verify("cd");
-    assert_int_equal(node_logged(a, "etcdctl put"), 0);
 }
 
 /* ---- etcd goes back in time */
 
 static void etcd_empty(void) {
-    etcd_kill(etcd);
-    assert_int_equal(shell("rm -r %s", etcd->name), 0);
+    etcd_kill();
+    MUST("rm -r etcd?");
 }
 
 /* Follow the advice in the log. Then d, which has started on the wrong view,
@@ -90,19 +64,18 @@ static void cure_etcd_and_finish(void) {
     WAIT_UNTIL(node_logged(a, ADVICE) > 0);
     assert_true(status_has(a, "\"etcd\":false"));
     node_kill(d);
-    cluster_wipe("d");
-    etcdctl(etcd, CURE);
-    node_spawn(d);
-    cluster_settle("abcd");
-    load_finish(SEAMLESS);
-    load_verify("d");
+    MUST("rm -r d");
+    etcdctl(CURE);
+    etcd_kill_leader();
+    cluster_add("d");
+    load_finish();
 }
 
 /* Node d finds no view, so it founds a cluster that has no keys. */
-static void test_new_node_on_an_emptied_etcd_denies_no_key(void) {
+static void new_node_on_an_emptied_etcd_denies_no_key(void) {
     cluster_start("abc");
     put(a, "/key", "value");
-    load_start("abc");
+    load_start("abc", SEAMLESS);
     etcd_empty();
     etcd_start();
 
@@ -114,19 +87,20 @@ static void test_new_node_on_an_emptied_etcd_denies_no_key(void) {
 
 /* Each start of d extends the old view, until its number is higher than that of
  * the real view. The old view does not know that c has restarted. */
-static void test_view_from_a_snapshot_cannot_overtake(void) {
+static void view_from_a_snapshot_cannot_overtake(void) {
     enum { TWO_READS_OF_ETCD_MS = 2000 };
 
     cluster_start("abc");
-    etcdctl(etcd, "snapshot save snapshot");
+    etcdctl("snapshot save snapshot");
     node_stop(c);
-    node_spawn(c);
-    cluster_settle("abc");
-    load_start("abc");
+    cluster_add("c");
+    load_start("abc", SEAMLESS);
 
     etcd_empty();
     long view = status_view(a);
-    etcdctl(etcd, text("snapshot restore snapshot %s", etcd->flags));
+    for (int i = 0; i < etcd_count; i++)
+        MUST("etcdctl snapshot restore snapshot %s >restore.log 2>&1",
+             etcd[i].flags);
     etcd_start();
     for (;;) {
         node_spawn(d);
@@ -143,7 +117,7 @@ static void test_view_from_a_snapshot_cannot_overtake(void) {
 }
 
 /* Only the files named "view" remember the cluster. */
-static void test_nodes_that_restart_on_an_emptied_etcd_wait(void) {
+static void nodes_that_restart_on_an_emptied_etcd_wait(void) {
     cluster_start("abc");
     bulk_put(a, 100, 100);
     cluster_kill("abc");
@@ -153,100 +127,89 @@ static void test_nodes_that_restart_on_an_emptied_etcd_wait(void) {
     cluster_spawn("abc");
     WAIT_UNTIL(node_logged(a, ADVICE) > 0);
     assert_int_equal(http_status(a->port, "PUT /key", "refused"), 503);
-    etcdctl(etcd, CURE);
-    cluster_settle("abc");
+    etcdctl(CURE);
+    cluster_settle();
     bulk_expect(b, 100, 100);
 }
 
 /* ---- What -etcd names */
 
-static void test_key_in_the_url_names_the_cluster(void) {
-    cluster_create(1);
-    etcd_start();
-    c->flags = d->flags = text("-etcd http://localhost:%d/second", etcd->port);
-    cluster_spawn("abcd");
-    cluster_settle("ab");
-    cluster_settle("cd");
+static void key_in_the_url_names_the_cluster(void) {
+    cluster_create();
+    c->flags = d->flags = text("-etcd %s/second", etcd_urls("localhost"));
+    cluster_spawn("ac");
+    node_start(b);
+    node_start(d);
 
-    put(a, "/key", "value");
-    assert_int_equal(http_status(c->port, "GET /key", NULL), 404);
-    assert_string_equal(etcdctl(etcd, "get '' --prefix --keys-only"),
+    put(b, "/key", "value");
+    assert_int_equal(http_status(d->port, "GET /key", NULL), 404);
+    assert_string_equal(etcdctl("get '' --prefix --keys-only"),
                         "estoraje/view\n\nsecond/view\n\n");
 }
 
-static void test_etcd_without_its_gateway_is_explained(void) {
-    cluster_create(1);
-    etcd->flags = text("%s --enable-grpc-gateway=false", etcd->flags);
+static void etcd_without_its_gateway_is_explained(void) {
+    cluster_create();
+    etcd_kill();
+    for (int i = 0; i < etcd_count; i++)
+        etcd[i].flags = text("%s --enable-grpc-gateway=false", etcd[i].flags);
     etcd_start();
     node_spawn(a);
     WAIT_UNTIL(node_logged(a, "enable-grpc-gateway") > 0);
     assert_int_equal(http_status(a->port, "GET /_ready", NULL), 503);
 }
 
-/* Act as a member of etcd that dies in the middle of each reply. It is faster
- * than the real one. Return when the listening socket is shut down. */
-static void *dying_member_main(void *listener) {
-    static const char reply[] =
-        "HTTP/1.0 200 OK\r\nContent-Type: application/json\r\n\r\n"
-        "{\"header\":{\"revision\":\"9\"},\"succeeded\":true,\"responses\":"
-        "[{\"response_range\":{\"header\":{\"revision\":\"9\"},\"kvs\":"
-        "[{\"key\":\"ZXN0b3JhamUvdmlldw==\",\"value\":\"AAAAAAAA";
-    size_t lengths[] = {strlen(reply),
-                        (size_t)(strstr(reply, ",\"kvs") - reply)};
+/* Act as a member of etcd that dies before it has sent all of a reply. */
+static void answer_in_part(int listener, const char *part) {
     char request[4096];
+    int fd;
 
-    for (size_t i = 0;; i++) {
-        int fd = accept(*(int *)listener, NULL, NULL);
-        if (fd < 0)
-            return NULL;
-        send(fd, reply, lengths[i % COUNT(lengths)], 0);
-        shutdown(fd, SHUT_WR);
-        while (read(fd, request, sizeof request) > 0)
-            continue;
-        close(fd);
-    }
+    WAIT_UNTIL((fd = accept(listener, NULL, NULL)) >= 0);
+    send(fd, part, strlen(part), 0);
+    shutdown(fd, SHUT_WR);
+    while (read(fd, request, sizeof request) > 0)
+        continue;
+    close(fd);
 }
 
-/* Half a reply has no view, and yet etcd has not lost it. */
-static void test_reply_that_is_cut_off_is_not_a_rollback(void) {
-    static int listener;
-    pthread_t thread;
+/* Half a reply has no view, and yet etcd has not lost it. The real members are
+ * paused, so that half a reply is the first thing that the node receives. */
+static void reply_that_is_cut_off_is_not_a_rollback(void) {
+    static const char beginning[] =
+        "HTTP/1.0 200 OK\r\nContent-Type: application/json\r\n\r\n"
+        "{\"header\":{\"revision\":\"9\"},\"succeeded\":true,\"responses\":"
+        "[{\"response_range\":{\"header\":{\"revision\":\"9\"}";
     int port = port_reserve();
+    int listener = socket(AF_INET, SOCK_STREAM | SOCK_NONBLOCK, 0);
     struct sockaddr_in address = {.sin_family = AF_INET,
                                   .sin_port = htons((uint16_t)port),
                                   .sin_addr.s_addr = htonl(INADDR_LOOPBACK)};
 
-    cluster_create(1);
-    etcd_start();
-    a->flags = text("-etcd http://127.0.0.1:%d,%s", port, etcd_url(etcd));
-    cluster_spawn("abc");
-    cluster_settle("abc");
+    cluster_create();
+    a->flags = text("%s,http://127.0.0.1:%d", a->flags, port);
+    cluster_add("ab");
 
-    listener = socket(AF_INET, SOCK_STREAM, 0);
+    etcd_signal(SIGSTOP);
     assert_int_equal(bind(listener, (void *)&address, sizeof address), 0);
     assert_int_equal(listen(listener, SOMAXCONN), 0);
-    assert_int_equal(
-        pthread_create(&thread, NULL, dying_member_main, &listener), 0);
-    node_spawn(d);
-    cluster_settle("abcd");
-    shutdown(listener, SHUT_RDWR);
+    answer_in_part(listener, beginning);
+    answer_in_part(listener, text("%s,\"kvs\":[{\"value\":\"AAAA", beginning));
     close(listener);
-    pthread_join(thread, NULL);
+    etcd_signal(SIGCONT);
+    cluster_add("c");
     assert_int_equal(node_logged(a, "etcdctl put"), 0);
     assert_true(status_has(a, "\"etcd\":true"));
 }
 
 int main(void) {
     static const struct test tests[] = {
-        TEST(test_slow_or_dead_etcd_goes_unnoticed),
-        TEST(test_failover_waits_for_etcd),
-        TEST(test_node_dies_with_the_leader_of_etcd),
-        TEST(test_new_node_on_an_emptied_etcd_denies_no_key),
-        TEST(test_view_from_a_snapshot_cannot_overtake),
-        TEST(test_nodes_that_restart_on_an_emptied_etcd_wait),
-        TEST(test_key_in_the_url_names_the_cluster),
-        TEST(test_etcd_without_its_gateway_is_explained),
-        TEST(test_reply_that_is_cut_off_is_not_a_rollback),
+        TEST(slow_or_dead_etcd_goes_unnoticed),
+        TEST(failover_waits_for_etcd),
+        TEST(new_node_on_an_emptied_etcd_denies_no_key),
+        TEST(view_from_a_snapshot_cannot_overtake),
+        TEST(nodes_that_restart_on_an_emptied_etcd_wait),
+        TEST(key_in_the_url_names_the_cluster),
+        TEST(etcd_without_its_gateway_is_explained),
+        TEST(reply_that_is_cut_off_is_not_a_rollback),
     };
 
     return tests_run(tests, COUNT(tests));

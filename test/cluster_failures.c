@@ -14,55 +14,64 @@ static void kill_and_evict(struct node *victim, const struct node *witness) {
 
 /* ---- One node fails */
 
-static void test_killed_node_returns_with_any_disk(void) {
-    static const char *const disks[] = {"true", "rm -r c && cp -R old c",
+/* Check what a has logged about c from this offset on. One line must cover all
+ * partitions that change in the same way, and no line may blame etcd. */
+static void expect_story_of_a_failure(size_t offset) {
+    static const char *const story[] = {"is down",     "is evicted",
+                                        "has started", "is up",
+                                        "is promoted", "has begun to catch up"};
+    char *news = file_read("a.log", NULL) + offset;
+
+    for (size_t i = 0; i < COUNT(story); i++)
+        EXPECT(strstr(news, text("c %s", story[i])) != NULL,
+               "a has not logged that c %s", story[i]);
+    assert_in_range(occurrences(news, "is evicted"), 1, PARTITIONS / 2);
+    assert_int_equal(occurrences(news, "etcdctl put"), 0);
+}
+
+static void killed_node_returns_with_any_disk(void) {
+    static const char *const disks[] = {"cp -R c old", "rm -r c && mv old c",
                                         "rm -r c"};
 
     cluster_start("abc");
-    put(a, "/deleted", "value");
+    assert_true(node_logged(a, text("ready on 127.0.0.1:%d", a->port)) > 0);
     for (size_t i = 0; i < COUNT(disks); i++) {
-        load_start("ab");
-        kill_and_evict(c, a);
-        load_finish(FAILOVER);
-        if (i == 0) {
-            assert_int_equal(shell("cp -R c old"), 0);
-            assert_int_equal(http_status(a->port, "DELETE /deleted", NULL),
-                             204);
-        }
+        size_t offset = strlen(file_read("a.log", NULL));
 
-        load_start("ab");
-        assert_int_equal(shell("%s", disks[i]), 0);
-        node_spawn(c);
-        cluster_settle("abc");
-        load_finish(SEAMLESS);
-        load_verify("c");
+        put(a, "/deleted", "value");
+        load_start("ab", FAILOVER);
+        kill_and_evict(c, a);
+        load_finish();
+        assert_int_equal(http_status(a->port, "DELETE /deleted", NULL), 204);
+
+        MUST("%s", disks[i]);
+        load_start("ab", SEAMLESS);
+        cluster_add("c");
+        load_finish();
         assert_int_equal(http_status(c->port, "GET /deleted", NULL), 404);
+        expect_story_of_a_failure(offset);
     }
 }
 
 /* The node is still a replica when it comes back without its data. */
-static void test_node_returns_empty_before_it_is_evicted(void) {
-    cluster_create(1);
+static void node_returns_empty_before_it_is_evicted(void) {
+    cluster_create();
     a->flags = b->flags = c->flags = text("%s -sync second", a->flags);
-    etcd_start();
-    cluster_spawn("abc");
-    cluster_settle("abc");
+    cluster_add("abc");
 
-    load_start("bc");
+    load_start("bc", FAILOVER);
     node_kill(a);
-    cluster_wipe("a");
-    node_spawn(a);
-    cluster_settle("abc");
-    load_finish(FAILOVER);
-    load_verify("a");
+    MUST("rm -r a");
+    cluster_add("a");
+    load_finish();
 }
 
 /* When the node wakes up, it has a request and a log that is out of date. */
-static void test_paused_node_serves_no_old_value(void) {
+static void paused_node_serves_no_old_value(void) {
     cluster_start("abc");
     put(a, "/key", "old");
     FILE *reader = http_connect(c->port);
-    load_start("ab");
+    load_start("ab", FAILOVER);
 
     kill(c->pid, SIGSTOP);
     WAIT_UNTIL(status_chains_with(a, c) == 0);
@@ -71,35 +80,34 @@ static void test_paused_node_serves_no_old_value(void) {
     kill(c->pid, SIGCONT);
     assert_string_equal(request_end(reader).body, "new");
 
-    cluster_settle("abc");
-    load_finish(FAILOVER);
-    load_verify("c");
+    cluster_settle();
+    load_finish();
 }
 
 /* ---- Several nodes fail */
 
-static void test_any_two_nodes_resume_after_all_are_killed(void) {
+static void any_two_nodes_resume_after_all_are_killed(void) {
     static const char *const pairs[] = {"ab", "bc", "ca"};
     static const char *const thirds[] = {"c", "a", "b"};
 
     cluster_start("abc");
     for (size_t i = 0; i < COUNT(pairs); i++) {
-        load_start(pairs[i]);
+        load_start(pairs[i], OUTAGE);
         cluster_kill("abc");
         cluster_spawn(pairs[i]);
-        load_finish(OUTAGE);
-        cluster_spawn(thirds[i]);
-        cluster_settle("abc");
+        load_progress();
+        cluster_add(thirds[i]);
+        load_finish();
     }
-    load_verify("abc");
 }
 
-static void test_chain_of_two_waits_for_its_second_replica(void) {
+static void chain_of_two_waits_for_its_second_replica(void) {
     cluster_start("abc");
-    load_start("c");
+    load_start("c", OUTAGE);
     kill_and_evict(b, c);
     load_progress();
 
+    etcd_kill_leader();
     node_kill(a);
     WAIT_UNTIL(node_logged(c, "start a node named a") > 0);
     WAIT_UNTIL(http_status(c->port, "GET /_ready", NULL) == 503);
@@ -111,83 +119,92 @@ static void test_chain_of_two_waits_for_its_second_replica(void) {
     assert_int_equal(http_status(c->port, "PUT /key", "refused"), 503);
     assert_int_equal(request_end(reader).status, 503);
 
-    cluster_wipe("a");
+    MUST("rm -r a");
     node_start(a);
-    load_finish(OUTAGE);
-    load_verify("a");
+    load_finish();
     assert_int_equal(http_status(c->port, "GET /key", NULL), 404);
 }
 
 /* The chains are down to a and c when a dies for good. */
-static void test_evicted_node_rescues_a_chain_of_two(void) {
+static void evicted_node_rescues_a_chain_of_two(void) {
     cluster_start("abc");
-    load_start("c");
+    load_start("c", OUTAGE);
     kill_and_evict(b, c);
     load_progress();
 
+    etcd_kill_leader();
     node_kill(a);
     node_spawn(b);
     WAIT_UNTIL(status_chains_with(c, a) == 0);
-    load_finish(OUTAGE);
-    load_verify("b");
+    load_finish();
 }
 
 /* The evicted node has all that is left, but not the latest writes. */
-static void test_logs_of_an_evicted_node_need_accept_loss(void) {
+static void logs_of_an_evicted_node_need_accept_loss(void) {
     cluster_start("abc");
     bulk_put(a, 100, 100);
+    load_start("abc", OUTAGE);
+    load_may_be_lost = true;
     kill_and_evict(c, a);
     put(a, "/lost", "value");
     cluster_kill("ab");
-    cluster_wipe("ab");
+    MUST("rm -r a b");
 
     cluster_spawn("abc");
     WAIT_UNTIL(node_logged(a, "accept-loss") > 0);
     assert_int_equal(http_status(a->port, "GET /_ready", NULL), 503);
 
+    load_may_be_lost = false;
     node_kill(a);
-    assert_int_equal(shell("cp c/*.log a"), 0);
+    MUST("cp c/*.log a");
     node_spawn(a);
     WAIT_UNTIL(status_view(a) > 0);
-    file_write("a/accept-loss", "", 0);
-    cluster_settle("abc");
+    etcd_kill_leader();
+    MUST("touch a/accept-loss");
+    cluster_settle();
+    load_finish();
     bulk_expect(c, 100, 100);
     assert_int_equal(http_status(c->port, "GET /lost", NULL), 404);
 }
 
 /* One file on one node is enough, but it covers only one loss. */
-static void test_accept_loss_works_before_and_after_the_start(void) {
+static void accept_loss_works_before_and_after_the_start(void) {
     cluster_start("abc");
     put(a, "/key", "value");
+    load_may_be_lost = true;
+    load_start("abc", OUTAGE);
     cluster_kill("abc");
-    cluster_wipe("abc");
+    MUST("rm -r a b c");
 
-    assert_int_equal(shell("mkdir b && touch b/accept-loss"), 0);
-    cluster_spawn("abc");
-    cluster_settle("abc");
+    MUST("mkdir b && touch b/accept-loss");
+    cluster_add("abc");
     assert_int_equal(http_status(a->port, "PUT /key", "value"), 201);
     WAIT_UNTIL(access("b/accept-loss", F_OK) != 0);
 
     cluster_kill("abc");
-    assert_int_equal(shell("rm [abc]/*.log"), 0);
+    MUST("rm [abc]/*.log");
     cluster_spawn("abc");
     WAIT_UNTIL(node_logged(a, "accept-loss") > 0);
     assert_int_equal(http_status(a->port, "GET /_ready", NULL), 503);
-    file_write("c/accept-loss", "", 0);
-    cluster_settle("abc");
+
+    load_may_be_lost = false;
+    etcd_kill_leader();
+    MUST("touch c/accept-loss");
+    cluster_settle();
+    load_finish();
     assert_int_equal(http_status(a->port, "GET /key", NULL), 404);
 }
 
 int main(void) {
     static const struct test tests[] = {
-        TEST(test_killed_node_returns_with_any_disk),
-        TEST(test_node_returns_empty_before_it_is_evicted),
-        TEST(test_paused_node_serves_no_old_value),
-        TEST(test_any_two_nodes_resume_after_all_are_killed),
-        TEST(test_chain_of_two_waits_for_its_second_replica),
-        TEST(test_evicted_node_rescues_a_chain_of_two),
-        TEST(test_logs_of_an_evicted_node_need_accept_loss),
-        TEST(test_accept_loss_works_before_and_after_the_start),
+        TEST(killed_node_returns_with_any_disk),
+        TEST(node_returns_empty_before_it_is_evicted),
+        TEST(paused_node_serves_no_old_value),
+        TEST(any_two_nodes_resume_after_all_are_killed),
+        TEST(chain_of_two_waits_for_its_second_replica),
+        TEST(evicted_node_rescues_a_chain_of_two),
+        TEST(logs_of_an_evicted_node_need_accept_loss),
+        TEST(accept_loss_works_before_and_after_the_start),
     };
 
     return tests_run(tests, COUNT(tests));

@@ -9,6 +9,10 @@ static int decommission(const struct node *asked, const char *name) {
                        NULL);
 }
 
+static char *replicas_of(const struct node *asked, const char *key) {
+    return http(asked->port, text("GET /_nodes%s", key), "", NULL).body;
+}
+
 /* Return the position of a node in a key's chain, or -1 if it is not in it. */
 static int rank_of(const struct node *node, const char *key) {
     char *replicas = replicas_of(node, key);
@@ -34,14 +38,11 @@ static char *key_with_rank(const struct node *node, const char *prefix,
 
 /* ---- Founding */
 
-static void test_founder_serves_no_key_until_there_are_two_copies(void) {
-    cluster_create(1);
+static void founder_serves_no_key_until_there_are_two_copies(void) {
+    cluster_create();
+    etcd_kill();
     node_spawn(a);
     WAIT_UNTIL(node_logged(a, "etcd is unavailable") > 0);
-    assert_int_equal(http_status(a->port, "GET /_health", NULL), 200);
-    assert_int_equal(http_status(a->port, "GET /_ready", NULL), 503);
-    assert_int_equal(http_status(a->port, "GET /key", NULL), 503);
-
     etcd_start();
     WAIT_UNTIL(status_view(a) > 0);
     FILE *reader = request_begin(a, "GET /key", "", NULL);
@@ -49,15 +50,13 @@ static void test_founder_serves_no_key_until_there_are_two_copies(void) {
     assert_int_equal(request_end(reader).status, 503);
     assert_int_equal(http_status(a->port, "GET /_ready", NULL), 503);
 
-    node_spawn(b);
-    cluster_settle("ab");
+    cluster_add("b");
     assert_int_equal(http_status(a->port, "PUT /key", "value"), 201);
     assert_int_equal(decommission(a, "b"), 409);
 }
 
-static void test_standalone_directory_founds_a_cluster_but_joins_none(void) {
-    cluster_create(1);
-    etcd_start();
+static void standalone_directory_founds_a_cluster_but_joins_none(void) {
+    cluster_create();
     const char *clustered = a->flags;
     a->flags = d->flags = "";
     node_start(a);
@@ -69,8 +68,7 @@ static void test_standalone_directory_founds_a_cluster_but_joins_none(void) {
     a->flags = d->flags = clustered;
     node_spawn(a);
     WAIT_UNTIL(status_view(a) > 0);
-    cluster_spawn("bc");
-    cluster_settle("abc");
+    cluster_add("bc");
     bulk_expect(c, 100, 100);
 
     node_spawn(d);
@@ -87,17 +85,15 @@ static void test_standalone_directory_founds_a_cluster_but_joins_none(void) {
 
 /* ---- A cluster at rest */
 
-static void test_status_describes_the_cluster(void) {
+static void status_describes_the_cluster(void) {
     cluster_start("abc");
-    char *status = http(a->port, "GET /_cluster_status", "", NULL).body;
-    file_write("status.log", status, strlen(status));
-    int code = shell("jq -e '.view > 0 and .moving == 0 and .etcd == true"
-                     " and (.nodes | sort_by(.name) | .[1]) == {name: \"b\","
-                     "     address: \"127.0.0.1:%d\", status: \"Ready\"}"
-                     " and (.chains | map(sort | add)) == [range(%d) | \"abc\"]"
-                     "' status.log >jq.log",
-                     b->port, PARTITIONS);
-    assert_int_equal(code, 0);
+    MUST("curl -s --noproxy '*' 127.0.0.1:%d/_cluster_status | jq -e '"
+         " .view > 0 and .moving == 0 and .etcd == true"
+         " and (.nodes | sort_by(.name) | .[1]) =="
+         "     {name: \"b\", address: \"127.0.0.1:%d\", status: \"Ready\"}"
+         " and (.chains | map(sort | add)) == [range(%d) | \"abc\"]'"
+         " | grep -q true",
+         a->port, b->port, PARTITIONS);
 
     for (int rank = 0; rank < REPLICAS; rank++) {
         char *key = key_with_rank(a, "/key", rank);
@@ -107,7 +103,7 @@ static void test_status_describes_the_cluster(void) {
 }
 
 /* Neither clients nor strangers on the peer port cause a write to etcd. */
-static void test_undisturbed_cluster_writes_nothing_to_etcd(void) {
+static void undisturbed_cluster_writes_nothing_to_etcd(void) {
     static char noise[100000];
     const char *strangers[] = {"", "x", "GET / HTTP/1.1\r\n\r\n", noise};
     const char *query = "get estoraje/view -w fields | grep ModRevision";
@@ -115,9 +111,9 @@ static void test_undisturbed_cluster_writes_nothing_to_etcd(void) {
     for (size_t i = 0; i < sizeof noise - 1; i++)
         noise[i] = (char)(1 + random() % 255);
     cluster_start("abc");
-    load_start("abc");
+    load_start("abc", SEAMLESS);
     long view = status_view(a);
-    char *revision = etcdctl(etcd, query);
+    char *revision = etcdctl(query);
 
     for (size_t i = 0; i < COUNT(strangers); i++) {
         FILE *connection = http_connect(a->peer_port);
@@ -127,12 +123,12 @@ static void test_undisturbed_cluster_writes_nothing_to_etcd(void) {
         assert_int_not_equal(ferror(connection) ? errno : 0, EAGAIN);
         fclose(connection);
     }
-    load_finish(SEAMLESS);
+    load_finish();
     assert_int_equal(status_view(a), view);
-    assert_string_equal(etcdctl(etcd, query), revision);
+    assert_string_equal(etcdctl(query), revision);
 }
 
-static void test_node_forwards_every_kind_of_request(void) {
+static void node_forwards_every_kind_of_request(void) {
     cluster_start("abcd");
     char *key = key_with_rank(d, "/key", -1);
     char *get = text("GET %s", key);
@@ -176,63 +172,49 @@ static void test_node_forwards_every_kind_of_request(void) {
 
 /* ---- Joining and leaving */
 
-static void test_nodes_join_and_leave_unnoticed(void) {
+static void nodes_join_and_leave_unnoticed(void) {
     cluster_start("abc");
-    load_start("bc");
-    cluster_spawn("de");
-    cluster_settle("abcde");
+    load_start("bc", SEAMLESS);
+    cluster_add("de");
     assert_int_equal(decommission(b, "nobody"), 404);
 
+    etcd_kill_leader();
     assert_int_equal(decommission(b, "a"), 202);
     assert_int_equal(decommission(d, "d"), 202);
     assert_int_equal(node_wait(a), 0);
     assert_int_equal(node_wait(d), 0);
-    cluster_settle("bce");
-    load_finish(SEAMLESS);
-    load_verify("e");
+    cluster_settle();
+    load_finish();
     assert_int_equal(node_logged(b, "a is leaving"), 1);
     assert_int_equal(node_logged(b, "a has been decommissioned"), 1);
 }
 
-static void test_dead_node_is_decommissioned(void) {
+static void dead_node_is_decommissioned(void) {
     cluster_start("abcd");
-    load_start("bcd");
+    load_start("bcd", FAILOVER);
     node_kill(a);
     WAIT_UNTIL(status_has(b, "\"Down\""));
     assert_int_equal(decommission(b, "a"), 202);
-    cluster_settle("bcd");
-    load_finish(FAILOVER);
-}
-
-static void test_join_survives_the_death_of_all_nodes(void) {
-    cluster_start("abc");
-    load_start("abc");
-    node_spawn(d);
-    WAIT_UNTIL(node_logged(a, "d has begun to catch up") > 0);
-    cluster_kill("abcd");
-    cluster_spawn("abcd");
-    cluster_settle("abcd");
-    load_finish(OUTAGE);
-    load_verify("d");
+    cluster_settle();
+    load_finish();
 }
 
 /* The second process has another address and an empty directory. */
-static void test_new_process_takes_over_a_name(void) {
+static void new_process_takes_over_a_name(void) {
     cluster_start("abc");
-    load_start("ab");
+    load_start("ab", FAILOVER);
     d->flags = text("%s -name c", d->flags);
     node_spawn(d);
     assert_int_equal(node_wait(c), 1);
     assert_int_equal(node_logged(c, "taken over"), 1);
-    cluster_settle("abd");
-    load_finish(FAILOVER);
-    load_verify("d");
+    cluster_settle();
+    load_finish();
 }
 
 /* ---- Restarting */
 
 /* The saved views have only addresses that are no longer right. */
-static void test_all_nodes_move_to_new_addresses(void) {
+static void all_nodes_move_to_new_addresses(void) {
     cluster_start("abc");
     bulk_put(a, 100, 100);
     assert_int_equal(http(a->port, "PUT /lock", "TTL: 1\r\n", "").status, 201);
@@ -241,49 +223,29 @@ static void test_all_nodes_move_to_new_addresses(void) {
         node_named(*name)->port = port_reserve();
         node_named(*name)->peer_port = port_reserve();
     }
-    cluster_spawn("abc");
-    cluster_settle("abc");
+    cluster_add("abc");
     bulk_expect(b, 100, 100);
     WAIT_UNTIL(http_status(b->port, "GET /lock", NULL) == 404);
 }
 
-static void test_rolling_restart_goes_unnoticed(void) {
+static void rolling_restart_goes_unnoticed(void) {
     static const char *const others[] = {"bc", "ac", "ab"};
 
     cluster_start("abc");
     for (size_t i = 0; i < COUNT(others); i++) {
         struct node *node = node_named("abc"[i]);
 
-        load_start(others[i]);
+        load_start(others[i], SEAMLESS);
         node_stop(node);
         load_progress();
         node_spawn(node);
-        cluster_settle("abc");
-        load_finish(SEAMLESS);
+        cluster_settle();
+        load_finish();
     }
 }
 
-/* A load balancer sends requests as soon as the port is open. */
-static void test_starting_node_holds_requests(void) {
-    cluster_start("abc");
-    put(a, "/key", "value");
-    node_stop(c);
-    c->can_have_faults = true;
-    node_fault(c, "hanging-read", true);
-    node_spawn(c);
-    WAIT_UNTIL(http_status(c->port, "GET /_health", NULL) == 200);
-
-    FILE *reader = request_begin(c, "GET /key", "", NULL);
-    FILE *writer = request_begin(c, "PUT /other", "", "value");
-    assert_int_equal(http_status(c->port, "GET /_ready", NULL), 503);
-    assert_int_equal(node_logged(c, "has started"), 0);
-    node_fault(c, "hanging-read", false);
-    assert_string_equal(request_end(reader).body, "value");
-    assert_int_equal(request_end(writer).status, 201);
-}
-
 /* Node a is the head of both keys when it dies, and b is not a replica. */
-static void test_waiting_and_expiry_outlive_the_head(void) {
+static void waiting_and_expiry_outlive_the_head(void) {
     enum { TTL = 3 };
     char *key;
     int attempt = 0;
@@ -315,46 +277,19 @@ static void test_waiting_and_expiry_outlive_the_head(void) {
         strcmp(response_header(new, "ETag"), response_header(old, "ETag")) > 0);
 }
 
-static void test_log_tells_the_story_of_a_failure(void) {
-    static const char *const story[] = {"c is down",
-                                        "c is evicted",
-                                        "c has started",
-                                        "c is up",
-                                        "c has begun to catch up",
-                                        "c is promoted"};
-
-    cluster_start("abc");
-    assert_true(node_logged(a, text("ready on 127.0.0.1:%d", a->port)) > 0);
-    size_t start = strlen(file_read("a.log", NULL));
-    node_kill(c);
-    WAIT_UNTIL(status_chains_with(a, c) == 0);
-    node_spawn(c);
-    cluster_settle("abc");
-
-    char *news = file_read("a.log", NULL) + start;
-    for (size_t i = 0; i < COUNT(story); i++)
-        EXPECT(strstr(news, story[i]), "a has not logged \"%s\"", story[i]);
-
-    /* One line covers all partitions that change in the same way. */
-    assert_in_range(occurrences(news, "is evicted"), 1, PARTITIONS / 2);
-}
-
 int main(void) {
     static const struct test tests[] = {
-        TEST(test_founder_serves_no_key_until_there_are_two_copies),
-        TEST(test_standalone_directory_founds_a_cluster_but_joins_none),
-        TEST(test_status_describes_the_cluster),
-        TEST(test_undisturbed_cluster_writes_nothing_to_etcd),
-        TEST(test_node_forwards_every_kind_of_request),
-        TEST(test_nodes_join_and_leave_unnoticed),
-        TEST(test_dead_node_is_decommissioned),
-        TEST(test_join_survives_the_death_of_all_nodes),
-        TEST(test_new_process_takes_over_a_name),
-        TEST(test_all_nodes_move_to_new_addresses),
-        TEST(test_rolling_restart_goes_unnoticed),
-        TEST(test_starting_node_holds_requests),
-        TEST(test_waiting_and_expiry_outlive_the_head),
-        TEST(test_log_tells_the_story_of_a_failure),
+        TEST(founder_serves_no_key_until_there_are_two_copies),
+        TEST(standalone_directory_founds_a_cluster_but_joins_none),
+        TEST(status_describes_the_cluster),
+        TEST(undisturbed_cluster_writes_nothing_to_etcd),
+        TEST(node_forwards_every_kind_of_request),
+        TEST(nodes_join_and_leave_unnoticed),
+        TEST(dead_node_is_decommissioned),
+        TEST(new_process_takes_over_a_name),
+        TEST(all_nodes_move_to_new_addresses),
+        TEST(rolling_restart_goes_unnoticed),
+        TEST(waiting_and_expiry_outlive_the_head),
     };
 
     return tests_run(tests, COUNT(tests));

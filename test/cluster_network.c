@@ -12,9 +12,6 @@
 
 static bool has_namespace;
 
-/* Run a shell command that must succeed. */
-#define MUST(...) assert_int_equal(shell(__VA_ARGS__), 0)
-
 /* ---- Machines */
 
 static bool namespace_is_possible(void) {
@@ -41,7 +38,7 @@ static void machine_create(struct node *node, const char *prefix) {
     WAIT_UNTIL(access(marker, F_OK) == 0);
     node->host = host;
     node->prefix = text("nsenter -t %d -n %s", (int)pid, prefix);
-    node->flags = text("-etcd http://%s:%d -host %s", ROUTER, etcd->port, host);
+    node->flags = text("-etcd %s -host %s", etcd_urls(ROUTER), host);
     MUST("ip link add name %s up type veth peer name %s netns %d &&"
          " ip route add %s dev %s src " ROUTER,
          host, host, (int)pid, host, host);
@@ -64,12 +61,10 @@ static void network_start(const char *prefix) {
     MUST("ip link set lo up && ip address replace " ROUTER " dev lo &&"
          " echo 1 >/proc/sys/net/ipv4/ip_forward");
     network_repair();
-    cluster_create(1);
+    cluster_create();
     for (const char *name = "abcd"; *name != '\0'; name++)
         machine_create(node_named(*name), prefix);
-    etcd_start();
-    cluster_spawn("abc");
-    cluster_settle("abc");
+    cluster_add("abc");
 }
 
 /* Apply an nft statement, such as "drop", to the packets in one direction. */
@@ -95,14 +90,14 @@ static struct node *wait_for_eviction(void) {
 }
 
 /* Clients can still reach c, which does not learn of its eviction. */
-static void test_isolated_node_serves_no_old_value(void) {
+static void isolated_node_serves_no_old_value(void) {
     network_start("");
     put(a, "/key", "old");
-    load_start("ab");
+    load_start("ab", FAILOVER);
     MUST("nft 'add rule ip router forward ip saddr %s drop;"
          " add rule ip router forward ip daddr %s drop;"
-         " add rule ip router input ip saddr %s tcp dport %d drop'",
-         c->host, c->host, c->host, etcd->port);
+         " add rule ip router input ip saddr %s tcp sport != %d drop'",
+         c->host, c->host, c->host, c->port);
     assert_ptr_equal(wait_for_eviction(), c);
     put(a, "/key", "new");
 
@@ -112,9 +107,8 @@ static void test_isolated_node_serves_no_old_value(void) {
     assert_int_equal(http_status(c->port, "GET /_ready", NULL), 503);
 
     network_repair();
-    cluster_settle("abc");
-    load_finish(FAILOVER);
-    load_verify("c");
+    cluster_settle();
+    load_finish();
     assert_int_equal(http_status(c->port, "GET /other", NULL), 404);
 }
 
@@ -125,24 +119,28 @@ static void check_broken_link(const char *statement, bool is_both_ways) {
 
     network_start("");
     put(a, "/key", "old");
-    load_start("a");
+    load_start("a", FAILOVER);
     network_break(b, c, statement);
     if (is_both_ways)
         network_break(c, b, statement);
+
+    /* Some faults show only when a larger value travels between b and c. */
+    for (int i = 0; i < 30; i++)
+        http_status(a->port, text("PUT /%d", i), text("%3000s", ""));
     wait_for_eviction();
+    bulk_put(a, 100, 3000);
     put(a, "/key", "new");
     FILE *readers[] = {request_begin(b, "GET /key", "", NULL),
                        request_begin(c, "GET /key", "", NULL)};
-    load_finish(FAILOVER);
+    load_stop();
 
-    load_start("a");
+    load_start("a", SEAMLESS);
     long view = status_view(a);
     sleep_ms(SEVERAL_RETRIES_MS);
     assert_int_equal(status_view(a), view);
     network_repair();
-    cluster_settle("abc");
-    load_finish(SEAMLESS);
-    load_verify("bc");
+    cluster_settle();
+    load_finish();
 
     for (size_t i = 0; i < COUNT(readers); i++) {
         struct response response = request_end(readers[i]);
@@ -151,56 +149,45 @@ static void check_broken_link(const char *statement, bool is_both_ways) {
     }
 }
 
-static void test_link_drops_packets_in_one_direction(void) {
+static void link_drops_packets_in_one_direction(void) {
     check_broken_link("drop", false);
 }
 
 /* To each of the two nodes, it looks as if the other one had exited. */
-static void test_link_resets_connections(void) {
+static void link_resets_connections(void) {
     check_broken_link("meta l4proto tcp reject with tcp reset", true);
 }
 
 /* A wrong MTU does this. Heartbeats get through, but a view does not. */
-static void test_link_drops_large_packets(void) {
-    network_start("");
-    load_start("a");
-    network_break(b, c, "ip length gt 1000 drop");
-    network_break(c, b, "ip length gt 1000 drop");
-
-    /* The link lasts until a value meets a chain in which b is next to c. */
-    for (int i = 0; i < 30; i++)
-        http_status(a->port, text("PUT /%d", i), text("%3000s", ""));
-    wait_for_eviction();
-    bulk_put(a, 100, 3000);
-    load_finish(FAILOVER);
+static void link_drops_large_packets(void) {
+    check_broken_link("ip length gt 1000 drop", true);
 }
 
 /* ---- Slow links */
 
 /* Heartbeats and the writes of clients must not queue behind the old data. */
-static void test_join_over_100_mbit_goes_unnoticed(void) {
+static void join_over_100_mbit_goes_unnoticed(void) {
     network_start(PLAIN_SERVER);
     bulk_put(a, 6, 8 * MIB);
     bulk_put(a, 300, 60000);
-    load_start("abc");
+    load_start("abc", SEAMLESS);
     network_limit(d, "100mbit");
-    node_spawn(d);
-    cluster_settle("abcd");
-    load_finish(SEAMLESS);
+    cluster_add("d");
+    load_finish();
     assert_int_equal(node_logged(a, "is evicted"), 0);
     bulk_expect(d, 6, 8 * MIB);
 }
 
 /* When a pauses, b and c have the beginning of some logs. If they took those
  * for complete, they would evict a, and then make it discard its logs. */
-static void test_half_refilled_nodes_do_not_evict_the_complete_one(void) {
+static void half_refilled_nodes_do_not_evict_the_complete_one(void) {
     enum { VALUES = 500, LEN = 16000, LONGER_THAN_A_FAILOVER_MS = 3000 };
 
     network_start("");
     bulk_put(a, VALUES, LEN);
-    load_start("a");
+    load_start("a", OUTAGE);
     cluster_kill("bc");
-    cluster_wipe("bc");
+    MUST("rm -r b c");
     network_limit(b, "10mbit");
     network_limit(c, "10mbit");
     cluster_spawn("bc");
@@ -213,47 +200,44 @@ static void test_half_refilled_nodes_do_not_evict_the_complete_one(void) {
     network_limit(c, "10gbit");
     sleep_ms(LONGER_THAN_A_FAILOVER_MS);
     kill(a->pid, SIGCONT);
-    cluster_settle("abc");
+    cluster_settle();
     bulk_expect(b, VALUES, LEN);
-    load_finish(OUTAGE);
-    load_verify("bc");
+    load_finish();
 }
 
 /* ---- Addresses */
 
 /* Nodes a and b share a host, and so do c and d. */
-static void test_replicas_are_on_different_hosts(void) {
+static void replicas_are_on_different_hosts(void) {
     namespace_require();
     if (shell("ip link set lo up && ip address show lo | grep -q ::1") != 0)
         test_skip("this system has no IPv6");
-    cluster_create(1);
-    etcd_start();
+    cluster_create();
     b->flags = text("%s -host localhost", b->flags);
     c->host = d->host = "127.0.0.2";
     c->flags = d->flags = text("%s -host 127.0.0.2", c->flags);
-    e->flags = text("-etcd http://[::1]:%d -host ::1 -listen ::", etcd->port);
-    cluster_spawn("abcde");
-    cluster_settle("abcde");
+    e->flags = text("-etcd %s -host ::1 -listen ::", etcd_urls("[::1]"));
+    cluster_add("abcde");
 
     assert_int_equal(status_chains_with(a, e), PARTITIONS);
     assert_int_equal(status_chains_with(a, a) + status_chains_with(a, b),
                      PARTITIONS);
     assert_true(status_has(a, text("\"localhost:%d\"", b->port)));
-    assert_non_null(
-        strstr(replicas_of(a, "/key"), text("\"[::1]:%d\"", e->port)));
-    load_start("abcde");
-    load_finish(SEAMLESS);
+    char *replicas = http(a->port, "GET /_nodes/key", "", NULL).body;
+    assert_non_null(strstr(replicas, text("\"[::1]:%d\"", e->port)));
+    load_start("abcde", SEAMLESS);
+    load_finish();
 }
 
 int main(int argc, char **argv) {
     static const struct test tests[] = {
-        TEST(test_isolated_node_serves_no_old_value),
-        TEST(test_link_drops_packets_in_one_direction),
-        TEST(test_link_resets_connections),
-        TEST(test_link_drops_large_packets),
-        TEST(test_join_over_100_mbit_goes_unnoticed),
-        TEST(test_half_refilled_nodes_do_not_evict_the_complete_one),
-        TEST(test_replicas_are_on_different_hosts),
+        TEST(isolated_node_serves_no_old_value),
+        TEST(link_drops_packets_in_one_direction),
+        TEST(link_resets_connections),
+        TEST(link_drops_large_packets),
+        TEST(join_over_100_mbit_goes_unnoticed),
+        TEST(half_refilled_nodes_do_not_evict_the_complete_one),
+        TEST(replicas_are_on_different_hosts),
     };
 
     /* The program starts itself again in the namespace, with an argument. */
