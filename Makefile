@@ -48,6 +48,8 @@ test: ## Run all tests (or one program: make test-http ONLY='*chunk*')
 	@ESTORAJE=$(ESTORAJE) test/run.sh $(TESTS) sim
 test-%: $(ESTORAJE) build/test/%
 	@ESTORAJE=$(ESTORAJE) test/run.sh build/test/$*
+test-elections: $(ESTORAJE) $(filter build/test/cluster_%,$(TESTS)) ## Run the cluster tests while etcd's leader is killed
+	@ETCD_MEMBERS=3 ESTORAJE=$(ESTORAJE) test/run.sh $(filter build/test/%,$^)
 $(TESTS): build/%: %.c test/harness.c $(wildcard test/*.h) ring.c ring.h build/faults.so
 	$(COMPILE) -O0 -o $@ $(filter %.c,$^) -lcmocka
 $(filter build/test/cluster_%,$(TESTS)): test/cluster.c | estoraje
@@ -60,7 +62,7 @@ build/faults.so: test/faults.c
 	@mkdir -p build/test
 	$(COMPILE) -shared -fPIC -o $@ $< -ldl
 .PRECIOUS: build/estoraje-%
-.PHONY: test
+.PHONY: test test-elections
 
 # ---- The simulation. test/sim/main.c describes its settings.
 
