@@ -304,7 +304,8 @@ static struct client {
     unsigned seed;
     struct key keys[KEYS];
     _Atomic int acknowledged;
-    int64_t longest_ms; /* The duration of its slowest request. */
+    int64_t acknowledged_at;
+    int64_t longest_ms; /* Its longest time without an acknowledged write. */
 } clients[CLIENTS];
 
 _Atomic bool load_may_be_lost;
@@ -340,15 +341,11 @@ static struct response client_request(struct client *client,
                                       const struct key *key, const char *body) {
     char *line = text("%s /load/%td/%td", body != NULL ? "PUT" : "GET",
                       client - clients, key - client->keys);
-    int64_t began_at = now_ms();
     struct response response = http(node->port, line, "", body);
-    int64_t duration_ms = now_ms() - began_at;
 
     if (!is_tolerated(response.status, body != NULL))
         violation = text("%s on %s got %d %s", line, node->name,
                          response.status, response.body);
-    if (duration_ms > client->longest_ms)
-        client->longest_ms = duration_ms;
     free(line);
     return response;
 }
@@ -375,6 +372,17 @@ static void client_read(struct client *client, const struct node *node,
                          node->name, value, key->current);
 }
 
+/* A pause ends with an acknowledged write, and not with any response. A request
+ * times out after 5 s, so its duration could not reveal a longer pause. */
+static void client_acknowledge(struct client *client) {
+    int64_t pause_ms = now_ms() - client->acknowledged_at;
+
+    if (pause_ms > client->longest_ms)
+        client->longest_ms = pause_ms;
+    client->acknowledged_at += pause_ms;
+    client->acknowledged++;
+}
+
 static void client_write(struct client *client, const struct node *node,
                          struct key *key) {
     if (key->last_sent == WRITES_MAX - 1)
@@ -387,7 +395,7 @@ static void client_write(struct client *client, const struct node *node,
         violation = text("a write on %s found its key missing", node->name);
     if (response.status == 201 || response.status == 204) {
         key_change(key, value);
-        client->acknowledged++;
+        client_acknowledge(client);
     }
     if (response.status == 504 || response.status == 0)
         key->may_appear[value] = true;
@@ -451,6 +459,7 @@ void load_start(const char *names, enum tolerance tolerance) {
     load_tolerance = tolerance;
     load_is_running = true;
     for (struct client *each = clients; each < clients + CLIENTS; each++) {
+        each->acknowledged_at = now_ms();
         each->longest_ms = 0;
         assert_int_equal(pthread_create(&each->thread, NULL, client_main, each),
                          0);
