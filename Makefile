@@ -39,7 +39,7 @@ programs:
 
 # Each value of SANITIZE, such as -fsanitize=thread, gets a server of its own.
 ESTORAJE ?= build/estoraje-$(firstword $(shell echo '$(CC) $(SANITIZE)' | cksum))
-TESTS := $(patsubst %.c,build/%,$(shell grep -l 'return tests_run' test/*.c))
+TESTS := $(patsubst %.c,build/%,$(shell grep -l '^TEST_CASE' test/*.c))
 
 test: ## Run all tests (or one program: make test-http ONLY='*chunk*')
 	@test -e /proc/self/fd || { echo 'The tests need Linux with /proc.' \

@@ -510,7 +510,3 @@ TEST_CASE(metrics_have_the_format_of_prometheus) {
                            "gauge)|estoraje_[a-z0-9_]+ [0-9]+)$' metrics.log"),
                      1);
 }
-
-int main(void) {
-    return tests_run_registered();
-}

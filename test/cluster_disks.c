@@ -7,7 +7,7 @@
 
 /* Each slow sync does finish. If the node came back whenever one had, its
  * clients would pause again and again. */
-static void node_with_a_hanging_or_slow_disk_stays_out(void) {
+TEST_CASE(node_with_a_hanging_or_slow_disk_stays_out) {
     static const char *const faults[] = {"hanging-sync", "slow-sync"};
     enum { TWO_SYNCS_MS = 6000 };
 
@@ -29,7 +29,7 @@ static void node_with_a_hanging_or_slow_disk_stays_out(void) {
     }
 }
 
-static void node_with_a_disk_error_exits(void) {
+TEST_CASE(node_with_a_disk_error_exits) {
     cluster_create();
     c->can_have_faults = true;
     cluster_add("abc");
@@ -40,7 +40,7 @@ static void node_with_a_disk_error_exits(void) {
     load_finish();
 }
 
-static void node_with_a_corrupt_record_exits_and_is_refilled(void) {
+TEST_CASE(node_with_a_corrupt_record_exits_and_is_refilled) {
     cluster_start("abc");
     put(a, "/key", "precious");
     MUST("printf %%s $(grep -l precious c/*.log) >found");
@@ -82,7 +82,7 @@ static void cluster_create_with_small_disk(void) {
 
 /* If the node went on copying until a write failed, it would have to exit. So
  * would all nodes that take over from a decommissioned one on tight disks. */
-static void new_node_takes_only_what_fits(void) {
+TEST_CASE(new_node_takes_only_what_fits) {
     cluster_create_with_small_disk();
     cluster_add("ab");
     bulk_put(a, 400, 60000);
@@ -93,7 +93,7 @@ static void new_node_takes_only_what_fits(void) {
 }
 
 /* Only c has a small disk. The others must refuse writes on its behalf. */
-static void deletes_free_the_full_disk_of_one_node(void) {
+TEST_CASE(deletes_free_the_full_disk_of_one_node) {
     cluster_create_with_small_disk();
     cluster_add("abc");
     load_start("ab", FULL_DISK);
@@ -144,7 +144,7 @@ static size_t peak_memory_bytes(const struct node *node) {
     return strtoul(peak + strlen("VmHWM:"), NULL, 10) * 1024;
 }
 
-static void thirty_clients_transfer_the_largest_values(void) {
+TEST_CASE(thirty_clients_transfer_the_largest_values) {
     MUST("head -c %zu /dev/urandom >value", VALUE_LEN);
     cluster_create();
     a->prefix = b->prefix = c->prefix = PLAIN_SERVER;
@@ -159,17 +159,4 @@ static void thirty_clients_transfer_the_largest_values(void) {
     for (const char *name = "abc"; *name != '\0'; name++)
         assert_in_range(peak_memory_bytes(node_named(*name)), 0,
                         TRANSFERS * VALUE_LEN * 3 / 4);
-}
-
-int main(void) {
-    static const struct test tests[] = {
-        TEST(node_with_a_hanging_or_slow_disk_stays_out),
-        TEST(node_with_a_disk_error_exits),
-        TEST(node_with_a_corrupt_record_exits_and_is_refilled),
-        TEST(new_node_takes_only_what_fits),
-        TEST(deletes_free_the_full_disk_of_one_node),
-        TEST(thirty_clients_transfer_the_largest_values),
-    };
-
-    return tests_run(tests, COUNT(tests));
 }

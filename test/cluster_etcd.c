@@ -21,7 +21,7 @@ static void etcd_signal(int signal_number) {
     }
 }
 
-static void slow_or_dead_etcd_goes_unnoticed(void) {
+TEST_CASE(slow_or_dead_etcd_goes_unnoticed) {
     cluster_start("abc");
     load_start("abc", SEAMLESS);
     etcd_signal(SIGSTOP);
@@ -38,7 +38,7 @@ static void slow_or_dead_etcd_goes_unnoticed(void) {
 }
 
 /* Without etcd, the others cannot evict the node, and must not act as if. */
-static void failover_waits_for_etcd(void) {
+TEST_CASE(failover_waits_for_etcd) {
     cluster_start("abc");
     load_start("ab", OUTAGE);
     etcd_kill();
@@ -72,7 +72,7 @@ static void cure_etcd_and_finish(void) {
 }
 
 /* Node d finds no view, so it founds a cluster that has no keys. */
-static void new_node_on_an_emptied_etcd_denies_no_key(void) {
+TEST_CASE(new_node_on_an_emptied_etcd_denies_no_key) {
     cluster_start("abc");
     put(a, "/key", "value");
     load_start("abc", SEAMLESS);
@@ -87,7 +87,7 @@ static void new_node_on_an_emptied_etcd_denies_no_key(void) {
 
 /* Each start of d extends the old view, until its number is higher than that of
  * the real view. The old view does not know that c has restarted. */
-static void view_from_a_snapshot_cannot_overtake(void) {
+TEST_CASE(view_from_a_snapshot_cannot_overtake) {
     enum { TWO_READS_OF_ETCD_MS = 2000 };
 
     cluster_start("abc");
@@ -117,7 +117,7 @@ static void view_from_a_snapshot_cannot_overtake(void) {
 }
 
 /* Only the files named "view" remember the cluster. */
-static void nodes_that_restart_on_an_emptied_etcd_wait(void) {
+TEST_CASE(nodes_that_restart_on_an_emptied_etcd_wait) {
     cluster_start("abc");
     bulk_put(a, 100, 100);
     cluster_kill("abc");
@@ -134,7 +134,7 @@ static void nodes_that_restart_on_an_emptied_etcd_wait(void) {
 
 /* ---- What -etcd names */
 
-static void key_in_the_url_names_the_cluster(void) {
+TEST_CASE(key_in_the_url_names_the_cluster) {
     cluster_create();
     c->flags = d->flags = text("-etcd %s/second", etcd_urls("localhost"));
     cluster_spawn("ac");
@@ -147,7 +147,7 @@ static void key_in_the_url_names_the_cluster(void) {
                         "estoraje/view\n\nsecond/view\n\n");
 }
 
-static void etcd_without_its_gateway_is_explained(void) {
+TEST_CASE(etcd_without_its_gateway_is_explained) {
     cluster_create();
     etcd_kill();
     for (int i = 0; i < etcd_count; i++)
@@ -173,7 +173,7 @@ static void answer_in_part(int listener, const char *part) {
 
 /* Half a reply has no view, and yet etcd has not lost it. The real members are
  * paused, so that half a reply is the first thing that the node receives. */
-static void reply_that_is_cut_off_is_not_a_rollback(void) {
+TEST_CASE(reply_that_is_cut_off_is_not_a_rollback) {
     static const char beginning[] =
         "HTTP/1.0 200 OK\r\nContent-Type: application/json\r\n\r\n"
         "{\"header\":{\"revision\":\"9\"},\"succeeded\":true,\"responses\":"
@@ -198,19 +198,4 @@ static void reply_that_is_cut_off_is_not_a_rollback(void) {
     cluster_add("c");
     assert_int_equal(node_logged(a, "etcdctl put"), 0);
     assert_true(status_has(a, "\"etcd\":true"));
-}
-
-int main(void) {
-    static const struct test tests[] = {
-        TEST(slow_or_dead_etcd_goes_unnoticed),
-        TEST(failover_waits_for_etcd),
-        TEST(new_node_on_an_emptied_etcd_denies_no_key),
-        TEST(view_from_a_snapshot_cannot_overtake),
-        TEST(nodes_that_restart_on_an_emptied_etcd_wait),
-        TEST(key_in_the_url_names_the_cluster),
-        TEST(etcd_without_its_gateway_is_explained),
-        TEST(reply_that_is_cut_off_is_not_a_rollback),
-    };
-
-    return tests_run(tests, COUNT(tests));
 }

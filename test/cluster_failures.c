@@ -29,7 +29,7 @@ static void expect_story_of_a_failure(size_t offset) {
     assert_int_equal(occurrences(news, "etcdctl put"), 0);
 }
 
-static void killed_node_returns_with_any_disk(void) {
+TEST_CASE(killed_node_returns_with_any_disk) {
     static const char *const disks[] = {"cp -R c old", "rm -r c && mv old c",
                                         "rm -r c"};
 
@@ -54,7 +54,7 @@ static void killed_node_returns_with_any_disk(void) {
 }
 
 /* The node is still a replica when it comes back without its data. */
-static void node_returns_empty_before_it_is_evicted(void) {
+TEST_CASE(node_returns_empty_before_it_is_evicted) {
     cluster_create();
     a->flags = b->flags = c->flags = text("%s -sync second", a->flags);
     cluster_add("abc");
@@ -67,7 +67,7 @@ static void node_returns_empty_before_it_is_evicted(void) {
 }
 
 /* When the node wakes up, it has a request and a log that is out of date. */
-static void paused_node_serves_no_old_value(void) {
+TEST_CASE(paused_node_serves_no_old_value) {
     cluster_start("abc");
     put(a, "/key", "old");
     FILE *reader = http_connect(c->port);
@@ -86,7 +86,7 @@ static void paused_node_serves_no_old_value(void) {
 
 /* ---- Several nodes fail */
 
-static void any_two_nodes_resume_after_all_are_killed(void) {
+TEST_CASE(any_two_nodes_resume_after_all_are_killed) {
     static const char *const pairs[] = {"ab", "bc", "ca"};
     static const char *const thirds[] = {"c", "a", "b"};
 
@@ -101,7 +101,7 @@ static void any_two_nodes_resume_after_all_are_killed(void) {
     }
 }
 
-static void chain_of_two_waits_for_its_second_replica(void) {
+TEST_CASE(chain_of_two_waits_for_its_second_replica) {
     cluster_start("abc");
     load_start("c", OUTAGE);
     kill_and_evict(b, c);
@@ -126,7 +126,7 @@ static void chain_of_two_waits_for_its_second_replica(void) {
 }
 
 /* The chains are down to a and c when a dies for good. */
-static void evicted_node_rescues_a_chain_of_two(void) {
+TEST_CASE(evicted_node_rescues_a_chain_of_two) {
     cluster_start("abc");
     load_start("c", OUTAGE);
     kill_and_evict(b, c);
@@ -140,7 +140,7 @@ static void evicted_node_rescues_a_chain_of_two(void) {
 }
 
 /* The evicted node has all that is left, but not the latest writes. */
-static void logs_of_an_evicted_node_need_accept_loss(void) {
+TEST_CASE(logs_of_an_evicted_node_need_accept_loss) {
     cluster_start("abc");
     bulk_put(a, 100, 100);
     load_start("abc", OUTAGE);
@@ -168,7 +168,7 @@ static void logs_of_an_evicted_node_need_accept_loss(void) {
 }
 
 /* One file on one node is enough, but it covers only one loss. */
-static void accept_loss_works_before_and_after_the_start(void) {
+TEST_CASE(accept_loss_works_before_and_after_the_start) {
     cluster_start("abc");
     put(a, "/key", "value");
     load_may_be_lost = true;
@@ -193,19 +193,4 @@ static void accept_loss_works_before_and_after_the_start(void) {
     cluster_settle();
     load_finish();
     assert_int_equal(http_status(a->port, "GET /key", NULL), 404);
-}
-
-int main(void) {
-    static const struct test tests[] = {
-        TEST(killed_node_returns_with_any_disk),
-        TEST(node_returns_empty_before_it_is_evicted),
-        TEST(paused_node_serves_no_old_value),
-        TEST(any_two_nodes_resume_after_all_are_killed),
-        TEST(chain_of_two_waits_for_its_second_replica),
-        TEST(evicted_node_rescues_a_chain_of_two),
-        TEST(logs_of_an_evicted_node_need_accept_loss),
-        TEST(accept_loss_works_before_and_after_the_start),
-    };
-
-    return tests_run(tests, COUNT(tests));
 }

@@ -38,7 +38,7 @@ static char *key_with_rank(const struct node *node, const char *prefix,
 
 /* ---- Founding */
 
-static void founder_serves_no_key_until_there_are_two_copies(void) {
+TEST_CASE(founder_serves_no_key_until_there_are_two_copies) {
     cluster_create();
     etcd_kill();
     node_spawn(a);
@@ -55,7 +55,7 @@ static void founder_serves_no_key_until_there_are_two_copies(void) {
     assert_int_equal(decommission(a, "b"), 409);
 }
 
-static void standalone_directory_founds_a_cluster_but_joins_none(void) {
+TEST_CASE(standalone_directory_founds_a_cluster_but_joins_none) {
     cluster_create();
     const char *clustered = a->flags;
     a->flags = d->flags = "";
@@ -85,7 +85,7 @@ static void standalone_directory_founds_a_cluster_but_joins_none(void) {
 
 /* ---- A cluster at rest */
 
-static void status_describes_the_cluster(void) {
+TEST_CASE(status_describes_the_cluster) {
     cluster_start("abc");
     MUST("curl -s --noproxy '*' 127.0.0.1:%d/_cluster_status | jq -e '"
          " .view > 0 and .moving == 0 and .etcd == true"
@@ -103,7 +103,7 @@ static void status_describes_the_cluster(void) {
 }
 
 /* Neither clients nor strangers on the peer port cause a write to etcd. */
-static void undisturbed_cluster_writes_nothing_to_etcd(void) {
+TEST_CASE(undisturbed_cluster_writes_nothing_to_etcd) {
     static char noise[100000];
     const char *strangers[] = {"", "x", "GET / HTTP/1.1\r\n\r\n", noise};
     const char *query = "get estoraje/view -w fields | grep ModRevision";
@@ -128,7 +128,7 @@ static void undisturbed_cluster_writes_nothing_to_etcd(void) {
     assert_string_equal(etcdctl(query), revision);
 }
 
-static void node_forwards_every_kind_of_request(void) {
+TEST_CASE(node_forwards_every_kind_of_request) {
     cluster_start("abcd");
     char *key = key_with_rank(d, "/key", -1);
     char *get = text("GET %s", key);
@@ -172,7 +172,7 @@ static void node_forwards_every_kind_of_request(void) {
 
 /* ---- Joining and leaving */
 
-static void nodes_join_and_leave_unnoticed(void) {
+TEST_CASE(nodes_join_and_leave_unnoticed) {
     cluster_start("abc");
     load_start("bc", SEAMLESS);
     cluster_add("de");
@@ -189,7 +189,7 @@ static void nodes_join_and_leave_unnoticed(void) {
     assert_int_equal(node_logged(b, "a has been decommissioned"), 1);
 }
 
-static void dead_node_is_decommissioned(void) {
+TEST_CASE(dead_node_is_decommissioned) {
     cluster_start("abcd");
     load_start("bcd", FAILOVER);
     node_kill(a);
@@ -200,7 +200,7 @@ static void dead_node_is_decommissioned(void) {
 }
 
 /* The second process has another address and an empty directory. */
-static void new_process_takes_over_a_name(void) {
+TEST_CASE(new_process_takes_over_a_name) {
     cluster_start("abc");
     load_start("ab", FAILOVER);
     d->flags = text("%s -name c", d->flags);
@@ -214,7 +214,7 @@ static void new_process_takes_over_a_name(void) {
 /* ---- Restarting */
 
 /* The saved views have only addresses that are no longer right. */
-static void all_nodes_move_to_new_addresses(void) {
+TEST_CASE(all_nodes_move_to_new_addresses) {
     cluster_start("abc");
     bulk_put(a, 100, 100);
     assert_int_equal(http(a->port, "PUT /lock", "TTL: 1\r\n", "").status, 201);
@@ -228,7 +228,7 @@ static void all_nodes_move_to_new_addresses(void) {
     WAIT_UNTIL(http_status(b->port, "GET /lock", NULL) == 404);
 }
 
-static void rolling_restart_goes_unnoticed(void) {
+TEST_CASE(rolling_restart_goes_unnoticed) {
     static const char *const others[] = {"bc", "ac", "ab"};
 
     cluster_start("abc");
@@ -245,7 +245,7 @@ static void rolling_restart_goes_unnoticed(void) {
 }
 
 /* Node a is the head of both keys when it dies, and b is not a replica. */
-static void waiting_and_expiry_outlive_the_head(void) {
+TEST_CASE(waiting_and_expiry_outlive_the_head) {
     enum { TTL = 3 };
     char *key;
     int attempt = 0;
@@ -275,22 +275,4 @@ static void waiting_and_expiry_outlive_the_head(void) {
     struct response new = http(b->port, text("PUT %s", lock), "", "yours");
     assert_true(
         strcmp(response_header(new, "ETag"), response_header(old, "ETag")) > 0);
-}
-
-int main(void) {
-    static const struct test tests[] = {
-        TEST(founder_serves_no_key_until_there_are_two_copies),
-        TEST(standalone_directory_founds_a_cluster_but_joins_none),
-        TEST(status_describes_the_cluster),
-        TEST(undisturbed_cluster_writes_nothing_to_etcd),
-        TEST(node_forwards_every_kind_of_request),
-        TEST(nodes_join_and_leave_unnoticed),
-        TEST(dead_node_is_decommissioned),
-        TEST(new_process_takes_over_a_name),
-        TEST(all_nodes_move_to_new_addresses),
-        TEST(rolling_restart_goes_unnoticed),
-        TEST(waiting_and_expiry_outlive_the_head),
-    };
-
-    return tests_run(tests, COUNT(tests));
 }

@@ -10,8 +10,6 @@
 
 #define ROUTER "10.0.0.1"
 
-static bool has_namespace;
-
 /* ---- Machines */
 
 static bool namespace_is_possible(void) {
@@ -20,8 +18,16 @@ static bool namespace_is_possible(void) {
                   " echo 1 >/proc/sys/net/ipv4/ip_forward' 2>/dev/null") == 0;
 }
 
+/* Before main() begins, start this program again in the namespace. */
+__attribute__((constructor)) static void namespace_enter(void) {
+    setenv("PATH", text("%s:/usr/sbin:/sbin", getenv("PATH")), true);
+    if (getenv("IN_NAMESPACE") == NULL && namespace_is_possible())
+        execlp("unshare", "unshare", "-rn", "env", "IN_NAMESPACE=1",
+               realpath("/proc/self/exe", NULL), (char *)NULL);
+}
+
 static void namespace_require(void) {
-    if (!has_namespace)
+    if (getenv("IN_NAMESPACE") == NULL)
         test_skip("this system does not allow `unshare -rn` with veth and nft");
     etcd_host = "0.0.0.0";
 }
@@ -90,7 +96,7 @@ static struct node *wait_for_eviction(void) {
 }
 
 /* Clients can still reach c, which does not learn of its eviction. */
-static void isolated_node_serves_no_old_value(void) {
+TEST_CASE(isolated_node_serves_no_old_value) {
     network_start("");
     put(a, "/key", "old");
     load_start("ab", FAILOVER);
@@ -149,24 +155,24 @@ static void check_broken_link(const char *statement, bool is_both_ways) {
     }
 }
 
-static void link_drops_packets_in_one_direction(void) {
+TEST_CASE(link_drops_packets_in_one_direction) {
     check_broken_link("drop", false);
 }
 
 /* To each of the two nodes, it looks as if the other one had exited. */
-static void link_resets_connections(void) {
+TEST_CASE(link_resets_connections) {
     check_broken_link("meta l4proto tcp reject with tcp reset", true);
 }
 
 /* A wrong MTU does this. Heartbeats get through, but a view does not. */
-static void link_drops_large_packets(void) {
+TEST_CASE(link_drops_large_packets) {
     check_broken_link("ip length gt 1000 drop", true);
 }
 
 /* ---- Slow links */
 
 /* Heartbeats and the writes of clients must not queue behind the old data. */
-static void join_over_100_mbit_goes_unnoticed(void) {
+TEST_CASE(join_over_100_mbit_goes_unnoticed) {
     network_start(PLAIN_SERVER);
     bulk_put(a, 6, 8 * MIB);
     bulk_put(a, 300, 60000);
@@ -180,7 +186,7 @@ static void join_over_100_mbit_goes_unnoticed(void) {
 
 /* When a pauses, b and c have the beginning of some logs. If they took those
  * for complete, they would evict a, and then make it discard its logs. */
-static void half_refilled_nodes_do_not_evict_the_complete_one(void) {
+TEST_CASE(half_refilled_nodes_do_not_evict_the_complete_one) {
     enum { VALUES = 500, LEN = 16000, LONGER_THAN_A_FAILOVER_MS = 3000 };
 
     network_start("");
@@ -208,7 +214,7 @@ static void half_refilled_nodes_do_not_evict_the_complete_one(void) {
 /* ---- Addresses */
 
 /* Nodes a and b share a host, and so do c and d. */
-static void replicas_are_on_different_hosts(void) {
+TEST_CASE(replicas_are_on_different_hosts) {
     namespace_require();
     if (shell("ip link set lo up && ip address show lo | grep -q ::1") != 0)
         test_skip("this system has no IPv6");
@@ -227,24 +233,4 @@ static void replicas_are_on_different_hosts(void) {
     assert_non_null(strstr(replicas, text("\"[::1]:%d\"", e->port)));
     load_start("abcde", SEAMLESS);
     load_finish();
-}
-
-int main(int argc, char **argv) {
-    static const struct test tests[] = {
-        TEST(isolated_node_serves_no_old_value),
-        TEST(link_drops_packets_in_one_direction),
-        TEST(link_resets_connections),
-        TEST(link_drops_large_packets),
-        TEST(join_over_100_mbit_goes_unnoticed),
-        TEST(half_refilled_nodes_do_not_evict_the_complete_one),
-        TEST(replicas_are_on_different_hosts),
-    };
-
-    /* The program starts itself again in the namespace, with an argument. */
-    setenv("PATH", text("%s:/usr/sbin:/sbin", getenv("PATH")), true);
-    has_namespace = argc > 1 && strcmp(argv[1], "--in-namespace") == 0;
-    if (!has_namespace && namespace_is_possible())
-        execlp("unshare", "unshare", "-rn", argv[0], "--in-namespace",
-               (char *)NULL);
-    return tests_run(tests, COUNT(tests));
 }

@@ -566,19 +566,15 @@ void test_skip(const char *reason) {
     skip();
 }
 
-static struct test registered[TESTS_MAX];
-static size_t registered_count;
+static struct test tests[TESTS_MAX];
+static size_t test_count;
 
 void test_register(struct test test) {
-    assert(registered_count < TESTS_MAX);
-    registered[registered_count++] = test;
+    assert(test_count < TESTS_MAX);
+    tests[test_count++] = test;
 }
 
-int tests_run_registered(void) {
-    return tests_run(registered, registered_count);
-}
-
-int tests_run(const struct test *tests, size_t count) {
+int main(void) {
     const char *server = setting("ESTORAJE", "./estoraje");
     char *absolute = realpath(server, NULL);
 
@@ -597,11 +593,12 @@ int tests_run(const struct test *tests, size_t count) {
     srandom((unsigned)getpid());
     setvbuf(stdout, NULL, _IOLBF, 0);
 
-    struct CMUnitTest list[count];
-    for (size_t i = 0; i < count; i++)
+    struct CMUnitTest list[test_count];
+    for (size_t i = 0; i < test_count; i++)
         list[i] = (struct CMUnitTest){tests[i].name, test_run, sandbox_create,
-                                      sandbox_destroy, (void *)&tests[i]};
+                                      sandbox_destroy, &tests[i]};
     cmocka_set_test_filter(setting("ONLY", "*"));
-    int failures = _cmocka_run_group_tests("tests", list, count, NULL, NULL);
+    int failures =
+        _cmocka_run_group_tests("tests", list, test_count, NULL, NULL);
     return failures == 0 ? 0 : 1;
 }

@@ -47,23 +47,15 @@ struct test {
     void (*function)(void);
 };
 
-/* clang-format off */
-#define TEST(function) {#function, function}
-/* clang-format on */
-
-/* Define a test, and register it before main() begins. The body follows. */
+/* Define a test, and register it for the harness's main(). The body follows. */
 #define TEST_CASE(name)                                              \
     static void name(void);                                          \
     __attribute__((constructor)) static void name##_register(void) { \
-        test_register((struct test)TEST(name));                      \
+        test_register((struct test){#name, name});                   \
     }                                                                \
     static void name(void)
 
 void test_register(struct test test);
-
-/* Run the tests, and return the program's exit code. */
-int tests_run_registered(void);
-int tests_run(const struct test *tests, size_t count);
 
 /* End the current test as skipped, and say why. */
 void test_skip(const char *reason);

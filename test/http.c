@@ -329,7 +329,3 @@ TEST_CASE(only_an_acceptable_request_gets_100_continue) {
                 "HTTP/1.1 204");
     assert_string_equal(responses_receive(c), "");
 }
-
-int main(void) {
-    return tests_run_registered();
-}

@@ -160,7 +160,3 @@ TEST_CASE(hash_matches_the_reference) {
         assert_int_equal(ring_hash(0x0706050403020100, bytes, vectors[i].len),
                          vectors[i].hash);
 }
-
-int main(void) {
-    return tests_run_registered();
-}

@@ -284,7 +284,3 @@ TEST_CASE(stalled_client_cannot_keep_a_node_from_stopping) {
     node_stop(node);
     assert_in_range(now_ms() - signalled_at, 0, 10000);
 }
-
-int main(void) {
-    return tests_run_registered();
-}

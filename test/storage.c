@@ -471,7 +471,3 @@ TEST_CASE(sync_second_acknowledges_first_and_syncs_later) {
     http_expect(node->port, "PUT /key", "", "2", 204);
     WAIT_UNTIL(access("a.hanging-sync.met", F_OK) == 0);
 }
-
-int main(void) {
-    return tests_run_registered();
-}
