@@ -139,6 +139,41 @@ TEST_CASE(evicted_node_rescues_a_chain_of_two) {
     load_finish();
 }
 
+/* c is never silent, so it must bring b up to date and then retire. */
+TEST_CASE(evicted_node_replaces_a_tail_whose_disk_hangs) {
+    cluster_create();
+    c->can_have_faults = true;
+    cluster_add("abc");
+    load_start("a", OUTAGE);
+    kill_and_evict(b, a);
+    load_progress();
+
+    node_fault(c, "hanging-sync", true);
+    node_spawn(b);
+    WAIT_UNTIL(status_chains_with(a, c) == 0);
+    node_fault(c, "hanging-sync", false);
+    load_finish();
+}
+
+/* No replica is fit after the restart, and c cannot finish any copy. */
+TEST_CASE(restarted_nodes_do_not_wait_for_an_empty_one) {
+    cluster_create();
+    c->can_have_faults = true;
+    cluster_add("abc");
+    load_start("ab", OUTAGE);
+    cluster_kill("abc");
+    MUST("rm -r c");
+    node_spawn(c);
+    WAIT_UNTIL(status_view(c) > 0);
+
+    node_fault(c, "hanging-sync", true);
+    cluster_spawn("ab");
+    load_progress();
+    node_fault(c, "hanging-sync", false);
+    cluster_settle();
+    load_finish();
+}
+
 /* The evicted node has all that is left, but not the latest writes. */
 TEST_CASE(logs_of_an_evicted_node_need_accept_loss) {
     cluster_start("abc");

@@ -135,7 +135,9 @@ TEST_CASE(node_forwards_every_kind_of_request) {
     char *post = text("POST %s", key);
     char *delete = text("DELETE %s", key);
 
+    /* A wait of over five seconds has to be forwarded a second time. */
     FILE *waiter = request_begin(d, text("%s?wait=25", get), "", NULL);
+    assert_false(http_has_input(waiter, 6000));
     assert_int_equal(http_status(d->port, get, NULL), 404);
     struct response created =
         http(d->port, post, "Content-Type: a/b\r\nTTL: 1000\r\n", "one");

@@ -86,6 +86,11 @@ static void network_limit(const struct node *node, const char *rate) {
          node->host, rate);
 }
 
+static void network_limit_all(const char *rate) {
+    for (const char *name = "abcd"; *name != '\0'; name++)
+        network_limit(node_named(*name), rate);
+}
+
 /* ---- Broken links */
 
 /* Wait until a has seen b or c leave all chains, and return that node. */
@@ -209,6 +214,30 @@ TEST_CASE(half_refilled_nodes_do_not_evict_the_complete_one) {
     cluster_settle();
     bulk_expect(b, VALUES, LEN);
     load_finish();
+}
+
+/* c comes back empty as the tail of both "a c (b)" and "b c (a)". If it closed
+ * the link to each learner, it would keep breaking off the other copy. */
+TEST_CASE(empty_tail_with_learners_finishes_its_copies) {
+    network_start("");
+    cluster_add("d");
+    bulk_put(a, 500, 16000);
+    network_limit_all("2mbit");
+    node_kill(d);
+    WAIT_UNTIL(status_chains_with(a, d) == 0);
+    int learners = node_logged(c, "has begun to catch up");
+    assert_int_equal(http_status(a->port, "DELETE /_nodes/delete/d", NULL),
+                     202);
+    WAIT_UNTIL(node_logged(c, "has begun to catch up") >= learners + 3);
+
+    node_kill(c);
+    MUST("rm -r c");
+    node_spawn(c);
+    WAIT_UNTIL(
+        shell("sleep 0.1; find c -name '*.log' -size +99k | grep -q .") == 0);
+    network_limit_all("10gbit");
+    cluster_settle();
+    bulk_expect(a, 500, 16000);
 }
 
 /* ---- Addresses */
