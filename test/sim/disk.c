@@ -17,32 +17,26 @@ struct contents {
 
 struct file {
     struct contents cached, durable;
-    size_t
-        corrupt_end; /* The byte before this offset is damaged, or it is 0. */
+    size_t corrupt_end; /* Reading flips a bit just before this offset. */
 };
 
 /* A name keeps its entry for ever. If it does not exist, it has no file. */
-struct entry {
-    char name[16];
-    struct file *cached, *durable;
-};
-
-struct disk {
-    struct entry entries[24];
-    struct disk *backup;
-    int64_t hung_until, full_until;
-    size_t room; /* While the disk is full, it can take so many more bytes. */
+struct directory {
+    struct entry {
+        char name[16];
+        struct file *cached, *durable;
+    } entries[24];
 };
 
 #define FOR_EACH_ENTRY(e, disk) \
-    for (struct entry *e = (disk)->entries; e->name[0] != '\0'; e++)
+    for (struct entry *e = (disk)->files->entries; e->name[0] != '\0'; e++)
 
 static struct entry *entry_named(const struct disk *disk, const char *name) {
-    struct entry *e = (struct entry *)disk->entries;
+    struct entry *e = disk->files->entries;
 
     while (e->name[0] != '\0' && strcmp(e->name, name) != 0)
         e++;
-    assert(e < disk->entries + COUNT(disk->entries) - 1);
+    assert(e < disk->files->entries + COUNT(disk->files->entries) - 1);
     strcpy(e->name, name);
     return e;
 }
@@ -75,15 +69,14 @@ static struct file *file_new(const struct contents *contents) {
     return file;
 }
 
-static int fail_with(int error) {
-    errno = error;
-    return -1;
+struct disk disk_new(void) {
+    return (struct disk){.files = calloc(1, sizeof(struct directory))};
 }
 
 /* ---- System calls. */
 
 int sim_open(const char *name, int flags) {
-    const struct disk *disk = this_machine->disk;
+    const struct disk *disk = &this_machine->disk;
     bool is_special = name[0] == '.' || name[0] == '/';
 
     if (is_special)
@@ -95,32 +88,31 @@ int sim_open(const char *name, int flags) {
         return fail_with(ENOSPC);
     if (e->cached == NULL)
         e->cached = file_new(&(struct contents){0});
-    int fd = descriptor_open(e->cached, NULL);
     if (flags & O_TRUNC)
-        sim_ftruncate(fd, 0);
-    return fd;
+        e->cached->cached.size = 0;
+    return descriptor_open(e->cached, NULL);
 }
 
 int sim_access(const char *name) {
-    if (name[0] != '.' && entry_named(this_machine->disk, name)->cached == NULL)
+    if (name[0] != '.' && !entry_named(&this_machine->disk, name)->cached)
         return fail_with(ENOENT);
     return 0;
 }
 
 int sim_unlink(const char *name) {
     int result = sim_access(name);
-    entry_named(this_machine->disk, name)->cached = NULL;
+    entry_named(&this_machine->disk, name)->cached = NULL;
     return result;
 }
 
 int sim_rename(const char *from, const char *to) {
-    struct file *file = entry_named(this_machine->disk, from)->cached;
+    struct file *file = entry_named(&this_machine->disk, from)->cached;
 
     if (sim_unlink(from) < 0)
         return -1;
-    entry_named(this_machine->disk, to)->cached = file;
+    entry_named(&this_machine->disk, to)->cached = file;
     if (strstr(to, ".log") != NULL) {
-        count("server: logs compacted or copied");
+        count("server", "logs compacted or copied");
         trace("  %c renames %s to %s", this_machine->name, from, to);
         faults_aim();
     }
@@ -132,26 +124,29 @@ off_t sim_file_size(int fd) {
 }
 
 ssize_t sim_pread(int fd, void *data, size_t len, off_t offset) {
-    const struct contents *c = &descriptor_get(fd)->file->cached;
+    const struct file *file = descriptor_get(fd)->file;
+    size_t start = (size_t)offset, end = MIN(start + len, file->cached.size);
 
-    if ((size_t)offset >= c->size)
+    if (end <= start)
         return 0;
-    len = MIN(len, c->size - (size_t)offset);
-    memcpy(data, c->bytes + offset, len);
-    return (ssize_t)len;
+    memcpy(data, file->cached.bytes + start, end - start);
+    if (start < file->corrupt_end && file->corrupt_end <= end)
+        ((char *)data)[file->corrupt_end - 1 - start] ^= 4;
+    return (ssize_t)(end - start);
 }
 
-/* A full disk takes as many bytes as still fit. */
+/* A full disk takes as many bytes as still fit. It is full because of another
+ * program, which also takes all space that becomes free. */
 ssize_t sim_pwrite(int fd, const void *data, size_t len, off_t offset) {
     struct contents *c = &descriptor_get(fd)->file->cached;
-    struct disk *disk = this_machine->disk;
+    struct disk *disk = &this_machine->disk;
     size_t start = (size_t)offset, end = start + len;
 
     if (now < disk->full_until && end > c->size) {
         end = MIN(end, c->size + disk->room);
         disk->room -= end - c->size;
         if (end <= start) {
-            count("faults: writes that got ENOSPC");
+            count("faults", "writes that got ENOSPC");
             return fail_with(ENOSPC);
         }
     }
@@ -166,20 +161,8 @@ int sim_ftruncate(int fd, off_t size) {
     return 0;
 }
 
-/* Tell the checker which values a log has. A bit that we have flipped is our
- * own fault, so the value that it has hit counts as well. */
-static void report_durable(struct file *file) {
-    struct contents *contents = &file->durable;
-
-    history_on_durable(contents->bytes, contents->size);
-    if (file->corrupt_end == 0 || file->corrupt_end > contents->size)
-        return;
-    contents->bytes[file->corrupt_end - 1] ^= 4;
-    history_on_durable(contents->bytes, contents->size);
-    contents->bytes[file->corrupt_end - 1] ^= 4;
-}
-
-/* Make a file durable, or the directory if `file` is NULL. */
+/* Make a file durable, or the directory if `file` is NULL. Tell the checker
+ * which values would now be found in a log after a power cut. */
 static void flush(struct disk *disk, struct file *file) {
     if (file != NULL) {
         contents_copy(&file->durable, &file->cached);
@@ -193,14 +176,15 @@ static void flush(struct disk *disk, struct file *file) {
             e->durable = e->cached;
         bool has_changed = e->durable != NULL && (is_new || e->durable == file);
         if (has_changed && strstr(e->name, ".log") != NULL)
-            report_durable(e->durable);
+            history_on_durable(e->durable->durable.bytes,
+                               e->durable->durable.size);
     }
 }
 
 /* A sync takes effect in the middle of the call, so it covers only some of the
  * writes that other threads make in the meantime. */
 int sim_fsync(int fd) {
-    struct disk *disk = this_machine->disk;
+    struct disk *disk = &this_machine->disk;
     int64_t max = hiccup(200) ? 2 * SECOND : settings.sync_delay;
 
     sleep_for(MAX(disk->hung_until - now, 0) + random_time(max / 2));
@@ -210,7 +194,7 @@ int sim_fsync(int fd) {
 }
 
 int sim_statvfs(struct statvfs *result) {
-    const struct disk *disk = this_machine->disk;
+    const struct disk *disk = &this_machine->disk;
 
     *result = (struct statvfs){.f_frsize = 1, .f_blocks = 8000};
     result->f_bavail = now < disk->full_until ? disk->room : PLENTY;
@@ -219,38 +203,29 @@ int sim_statvfs(struct statvfs *result) {
 
 /* ---- Faults, and what the operator does. */
 
-struct disk *disk_new(void) {
-    return calloc(1, sizeof(struct disk));
-}
-
 /* Return what a power cut leaves of a file. */
 static struct file *file_after_power_cut(const struct file *old) {
-    const struct contents *cached = &old->cached;
-    struct contents mixed = {0};
-    size_t low = MIN(cached->size, old->durable.size);
-    size_t high = MAX(cached->size, old->durable.size);
+    struct file *file = file_new(&old->durable);
+    int low = (int)MIN(old->cached.size, old->durable.size);
+    int high = (int)MAX(old->cached.size, old->durable.size);
+    int between = low + random_below(high - low + 1);
     int landing_percent = (int)PICK(0, 0, 50, 90, 100);
 
-    contents_copy(&mixed, &old->durable);
-    size_t between = low + (size_t)random_below((int)(high - low + 1));
-    contents_resize(
-        &mixed, (size_t)PICK((int64_t)low, (int64_t)between, (int64_t)high));
-    size_t end = MIN(mixed.size, cached->size);
+    contents_resize(&file->cached, (size_t)PICK(low, between, high));
+    size_t end = MIN(file->cached.size, old->cached.size);
     for (size_t at = 0; at < end; at += PAGE_BYTES)
         if (random_below(100) < landing_percent)
-            memcpy(mixed.bytes + at, cached->bytes + at,
+            memcpy(file->cached.bytes + at, old->cached.bytes + at,
                    MIN(PAGE_BYTES, end - at));
-
-    struct file *file = file_new(&mixed);
+    contents_copy(&file->durable, &file->cached);
     file->corrupt_end = old->corrupt_end;
-    free(mixed.bytes);
     return file;
 }
 
 void disk_lose_power(struct disk *disk) {
     FOR_EACH_ENTRY (e, disk) {
         if (e->cached != e->durable && one_in(2)) {
-            count("faults: changes to a directory that were lost");
+            count("faults", "changes to a directory that were lost");
             e->cached = e->durable;
         }
         if (e->cached != NULL)
@@ -261,52 +236,26 @@ void disk_lose_power(struct disk *disk) {
 
 /* Take a snapshot of the files, as a backup program would. */
 void disk_back_up(struct disk *disk) {
-    for (int partition = 0; partition < CHAINS; partition++)
-        if (disk_is_corrupt(disk, partition))
-            return;
-    disk->backup = disk_new();
+    struct disk backup = disk_new();
+
     FOR_EACH_ENTRY (e, disk) {
-        struct entry *copy = entry_named(disk->backup, e->name);
+        struct entry *copy = entry_named(&backup, e->name);
 
         if (e->cached != NULL)
             copy->cached = copy->durable = file_new(&e->cached->cached);
     }
-}
-
-bool disk_has_backup(const struct disk *disk) {
-    return disk->backup != NULL;
-}
-
-void disk_restore(struct disk *disk) {
-    *disk = *disk->backup;
-}
-
-void disk_hang(struct disk *disk, int64_t until) {
-    disk->hung_until = until;
-}
-
-/* Let another program take all space but `room`, and all that becomes free. */
-void disk_fill(struct disk *disk, size_t room, int64_t until) {
-    disk->room = room;
-    disk->full_until = until;
-}
-
-int64_t disk_full_until(const struct disk *disk) {
-    return disk->full_until;
+    disk->backup = backup.files;
 }
 
 /* Flip a bit in the synced part of a log, `depth` bytes before its end or else
- * in its header. Return false if nothing is synced. */
+ * in its header. Return false if nothing is synced, or if it is corrupt. */
 bool disk_corrupt(struct disk *disk, int partition, size_t depth) {
     struct file *file = entry_of_log(disk, partition)->cached;
     size_t size = file ? MIN(file->durable.size, file->cached.size) : 0;
 
-    if (size == 0)
+    if (size == 0 || disk_is_corrupt(disk, partition))
         return false;
-    size_t offset = size - MIN(depth, size);
-    file->cached.bytes[offset] ^= 4;
-    file->durable.bytes[offset] ^= 4;
-    file->corrupt_end = offset + 1;
+    file->corrupt_end = size - MIN(depth, size) + 1;
     return true;
 }
 

@@ -26,6 +26,7 @@ static int event_count;
 struct operation *history_begin(struct operation op) {
     op.id = ++operation_count;
     op.began_at = now;
+    op.is_promised = pause_until != NEVER;
     assert(op.id < OPERATIONS_MAX);
     operations[op.id] = op;
     events[event_count++] = &operations[op.id];
@@ -99,14 +100,13 @@ static int expected_status(const struct world *w, const struct operation *op) {
     bool exists = w->presence != ABSENT;
     bool is_subject = w->presence == HAS_LAST_PUT && w->last_put == op->subject;
     bool matches = op->subject != NULL ? is_subject : exists;
-    bool is_write = op->method == PUT || op->method == DELETE;
 
-    if (!is_write && !exists)
+    if (!is_write(op) && !exists)
         return 404;
     if (op->condition == IF_MATCH && !matches)
         return 412;
     if (op->condition == IF_NONE_MATCH && matches)
-        return is_write ? 412 : 304;
+        return is_write(op) ? 412 : 304;
     if (op->method == PUT)
         return exists ? 204 : 201;
     if (op->method == DELETE)
@@ -211,7 +211,7 @@ static void replay(struct worlds *worlds, const struct operation *op) {
 
     if (op->is_decided && is_refused)
         fail("#%d on %s got %d, but a client has read its value", op->id,
-             key_name(op->key), op->status);
+             key_names[op->key], op->status);
     if (!op->is_decided) {
         if (!is_refused)
             replay_undecided(worlds, op);
@@ -224,7 +224,7 @@ static void replay(struct worlds *worlds, const struct operation *op) {
         open_operations[slot] = NULL;
     }
     if (worlds->count == 0)
-        fail("#%d on %s is not linearizable", op->id, key_name(op->key));
+        fail("#%d on %s is not linearizable", op->id, key_names[op->key]);
 }
 
 void history_check(void) {

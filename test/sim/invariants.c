@@ -7,8 +7,6 @@
  */
 #include "sim.h"
 
-bool checks_only_clients;
-
 /* For each partition, the latest epoch that has been active on any node, and
  * the highest position that has been committed. */
 static uint32_t active_epochs[CHAINS];
@@ -19,27 +17,22 @@ static bool can_be_inspected(const struct machine *m) {
            !m->is_stray && m->server->view() != NULL;
 }
 
-/* No node can serve in an epoch once a later one is active. */
-static void check_not_stale(struct machine *m, int partition) {
+/* No node can serve in an epoch once a later one is active. And every replica
+ * in etcd's view has all that is committed, unless a fault has damaged it. */
+static void check_replica(struct machine *m, int partition,
+                          struct replica_state state) {
     struct machine *caller = this_machine;
+    bool is_intact = m->damage[partition] == DAMAGE_NONE && !m->is_zombie;
 
-    if (m->server->replica(partition).epoch >= active_epochs[partition])
-        return;
     this_machine = m; /* The node looks at its own clock. */
-    if (m->server->may_serve(partition))
+    if (state.epoch < active_epochs[partition] &&
+        m->server->may_serve(partition))
         fail("%c can serve partition %d, although epoch %u is active", m->name,
              partition, active_epochs[partition]);
     this_machine = caller;
-}
 
-/* Every replica in etcd's view has as much as is committed, unless the
- * operator has damaged it. */
-static void check_complete(const struct machine *m, int partition) {
-    bool is_replica = strchr(newest.chains[partition].replicas, m->name);
-    bool is_intact = m->damage[partition] == DAMAGE_NONE && !m->is_zombie;
-
-    if (is_replica && is_intact &&
-        m->server->replica(partition).end < committed[partition])
+    if (is_intact && state.end < committed[partition] &&
+        strchr(newest.chains[partition].replicas, m->name) != NULL)
         fail("replica %c lacks committed records of partition %d", m->name,
              partition);
 }
@@ -64,27 +57,25 @@ static void note_repair(struct machine *m, int partition,
         return;
     if (state->is_involved && state->committed == 0)
         return;
-    if (!disk_is_corrupt(m->disk, partition))
+    if (!disk_is_corrupt(&m->disk, partition))
         m->damage[partition] = DAMAGE_NONE;
 }
 
+/* A new commit may put any other node in the wrong. */
 static void check_partition(int partition) {
     struct replica_state state = this_machine->server->replica(partition);
-    bool is_news = state.committed > committed[partition];
 
     note_repair(this_machine, partition, &state);
     if (checks_only_clients)
         return;
-    if (is_news) {
-        committed[partition] = state.committed;
-        active_epochs[partition] = MAX(active_epochs[partition], state.epoch);
-    }
-    FOR_EACH_MACHINE (m) {
-        if ((m == this_machine || is_news) && can_be_inspected(m)) {
-            check_not_stale(m, partition);
-            check_complete(m, partition);
-        }
-    }
+    check_replica(this_machine, partition, state);
+    if (state.committed <= committed[partition])
+        return;
+    committed[partition] = state.committed;
+    active_epochs[partition] = MAX(active_epochs[partition], state.epoch);
+    FOR_EACH_MACHINE (m)
+        if (can_be_inspected(m))
+            check_replica(m, partition, m->server->replica(partition));
 }
 
 /* Check the node that is about to wait in its event loop. */

@@ -30,9 +30,9 @@ struct socket {
     int idle_count;
 };
 
-static struct socket *socket_new(struct machine *m) {
-    struct socket *s = calloc(1, sizeof *s);
-    s->machine = m;
+static struct socket *socket_new(struct machine *m, bool is_link) {
+    struct socket *s = malloc(sizeof *s);
+    *s = (struct socket){m, .is_link = is_link};
     return s;
 }
 
@@ -59,35 +59,23 @@ static size_t window_room(const struct socket *s) {
     return settings.window - MIN(s->peer->queued_bytes, settings.window);
 }
 
-static void wake_poller(const struct socket *s, int64_t at) {
-    if (s->poller != NULL)
-        fiber_wake(s->poller, at);
-}
-
-static int64_t network_delay(void) {
-    return 20 + random_time(hiccup(1000) ? 2 * SECOND : settings.network_delay);
-}
-
-static void deliver(struct socket *to, const void *data, size_t len,
-                    int64_t delay) {
+static void deliver(struct socket *to, const void *data, size_t len) {
     if (to->is_closed)
         return;
     struct packet *packet = malloc(sizeof *packet + len);
-    *packet = (struct packet){.arrives_at = now + delay, .len = len};
+    *packet = (struct packet){.arrives_at = now, .len = len};
     memcpy(packet->bytes, data, len);
+    if (!is_pipe(to))
+        packet->arrives_at +=
+            20 +
+            random_time(hiccup(1000) ? 2 * SECOND : settings.network_delay);
     if (to->first == NULL)
         to->first = packet;
     else
         to->last->next = packet;
     to->last = packet;
     to->queued_bytes += len;
-    wake_poller(to, readable_at(to));
-}
-
-static void drop_first_packet(struct socket *s) {
-    struct packet *packet = s->first;
-    s->first = packet->next;
-    free(packet);
+    fiber_wake(to->poller, readable_at(to));
 }
 
 /* ---- Streams. */
@@ -100,12 +88,10 @@ ssize_t socket_read(struct socket *s, void *data, size_t len) {
         s->idle_workers[s->idle_count++] = this_fiber;
         wait_until(NEVER);
     }
-    if (s->is_reset || readable_at(s) > now) {
-        errno = s->is_reset ? ECONNRESET : EAGAIN;
-        return -1;
-    }
+    if (s->is_reset || readable_at(s) > now)
+        return fail_with(s->is_reset ? ECONNRESET : EAGAIN);
     if (s->is_link && window_room(s->peer) == 0)
-        wake_poller(s->peer, now);
+        fiber_wake(s->peer->poller, now);
     while (done < len && readable_at(s) <= now && s->first->len > 0) {
         struct packet *packet = s->first;
         size_t part = MIN(len - done, packet->len - packet->read_len);
@@ -113,8 +99,10 @@ ssize_t socket_read(struct socket *s, void *data, size_t len) {
         memcpy((char *)data + done, packet->bytes + packet->read_len, part);
         done += part;
         packet->read_len += part;
-        if (packet->read_len == packet->len)
-            drop_first_packet(s);
+        if (packet->read_len == packet->len) {
+            s->first = packet->next;
+            free(packet);
+        }
     }
     s->queued_bytes -= done;
     return (ssize_t)done;
@@ -122,105 +110,90 @@ ssize_t socket_read(struct socket *s, void *data, size_t len) {
 
 ssize_t socket_write(struct socket *s, const void *data, size_t len) {
     len = MIN(len, window_room(s));
-    if (s->is_reset || len == 0) {
-        errno = s->is_reset ? EPIPE : EAGAIN;
-        return -1;
-    }
-    deliver(s->peer, data, len, is_pipe(s) ? 0 : network_delay());
+    if (s->is_reset || len == 0)
+        return fail_with(s->is_reset ? EPIPE : EAGAIN);
+    deliver(s->peer, data, len);
     if (s->idle_count > 0)
         fiber_wake(s->idle_workers[--s->idle_count], now + random_time(MS));
     return (ssize_t)len;
 }
 
-static void socket_shut_down(struct socket *s) {
-    deliver(s->peer, "", 0, network_delay());
-}
-
+/* Closing a listener also closes the sockets that it has not handed out. */
 void socket_close(struct socket *s, bool is_silent) {
-    struct socket **listeners = s->machine->process.listeners;
-
     s->is_closed = true;
     s->poller = NULL;
     if (s->peer != NULL && !is_silent)
-        socket_shut_down(s);
-    for (int i = 0; i < 2; i++) {
-        if (listeners[i] != s)
-            continue;
-        listeners[i] = NULL;
-        for (struct packet *p = s->first; p != NULL; p = p->next)
+        deliver(s->peer, "", 0);
+    for (struct packet *p = s->first; p != NULL; p = s->first) {
+        if (s->peer == NULL)
             socket_close(*(struct socket **)p->bytes, is_silent);
+        s->first = p->next;
+        free(p);
     }
-    while (s->first != NULL)
-        drop_first_packet(s);
 }
 
-/* Wait until a socket is readable. Return false if the deadline comes first. */
-bool socket_await(struct socket *s, int64_t deadline) {
-    s->poller = this_fiber;
-    while (now < MIN(readable_at(s), deadline))
-        wait_until(MIN(readable_at(s), deadline));
-    s->poller = NULL;
-    return readable_at(s) <= now;
-}
-
-/* ---- Connecting. */
-
-static void connect_to(struct socket *s, struct machine *to, bool is_link) {
-    struct socket *other = socket_new(to);
-    struct socket *listener = to->process.listeners[is_link];
-    int64_t cut_until = s->machine->cut_until[to - machines];
-
-    s->peer = other;
-    other->peer = s;
-    s->is_link = other->is_link = is_link;
-    if (now < cut_until)
-        socket_close(other, true);
-    else if (to == ETCD)
-        fiber_spawn(ETCD, etcd_serve, other);
-    else if (listener != NULL)
-        deliver(listener, &other, sizeof other, network_delay());
-    else
-        socket_close(other, false);
-}
-
-/* Connect to the port on which a machine serves clients. */
-struct socket *socket_dial(struct machine *to) {
-    struct socket *s = socket_new(this_machine);
-    connect_to(s, to, false);
-    return s;
-}
-
-int sim_getaddrinfo(const char *host, const char *port,
-                    struct addrinfo **list) {
-    struct sockaddr_in address = {.sin_family = AF_INET,
-                                  .sin_port = htons((uint16_t)atoi(port))};
-    struct addrinfo *info = calloc(1, sizeof *info + sizeof address);
-
-    inet_pton(AF_INET, host, &address.sin_addr);
-    info->ai_addr = memcpy(info + 1, &address, sizeof address);
-    info->ai_addrlen = sizeof address;
-    *list = info;
+int sim_shutdown(int fd) {
+    deliver(descriptor_get(fd)->socket->peer, "", 0);
     return 0;
 }
 
+/* Make a socket's other end fail, and lose what is on its way there. */
+void socket_reset_peer(struct socket *s) {
+    s->peer->is_reset = true;
+    fiber_wake(s->peer->poller, now);
+}
+
+/* Break about half of a machine's links. */
+void network_reset_links(struct machine *m) {
+    for (int fd = 0; fd < COUNT(m->process.fds); fd++) {
+        struct socket *s = m->process.fds[fd].socket;
+
+        if (s != NULL && s->is_link && one_in(2))
+            socket_reset_peer(s->peer);
+    }
+}
+
+/* ---- Connecting. Only bind() and connect() give a descriptor its socket. */
+
+/* Connect to a machine's port for peers if `is_link` is set, or for clients. */
+struct socket *socket_dial(struct machine *to, bool is_link) {
+    struct socket *s = socket_new(this_machine, is_link);
+    struct socket *other = socket_new(to, is_link);
+    struct socket *listener = to->process.listeners[is_link];
+
+    s->peer = other;
+    other->peer = s;
+    if (now < this_machine->cut_until[to - machines])
+        socket_close(other, true);
+    else if (to == ETCD)
+        fiber_spawn(ETCD, etcd_serve, other);
+    else if (listener != NULL && !listener->is_closed)
+        deliver(listener, &other, sizeof other);
+    else
+        socket_close(other, false);
+    return s;
+}
+
 int sim_socket(void) {
-    return descriptor_open(NULL, socket_new(this_machine));
+    return descriptor_open(NULL, NULL);
 }
 
 int sim_bind(int fd, const struct sockaddr *address) {
     const struct sockaddr_in *in = (const void *)address;
-    bool is_for_peers = ntohs(in->sin_port) == PEER_PORT;
+    struct socket *listener = socket_new(this_machine, false);
 
-    this_machine->process.listeners[is_for_peers] = descriptor_get(fd)->socket;
+    this_machine->process.listeners[ntohs(in->sin_port) == PEER_PORT] =
+        listener;
+    descriptor_get(fd)->socket = listener;
     return 0;
 }
 
 int sim_connect(int fd, const struct sockaddr *address) {
     const struct sockaddr_in *in = (const void *)address;
     struct machine *to = &machines[ntohl(in->sin_addr.s_addr) % 256];
+    bool is_link = ntohs(in->sin_port) == PEER_PORT;
 
-    connect_to(descriptor_get(fd)->socket, to,
-               ntohs(in->sin_port) == PEER_PORT);
+    descriptor_get(fd)->socket = socket_dial(to, is_link);
     return 0;
 }
 
@@ -232,27 +205,27 @@ int sim_accept(int fd) {
     return descriptor_open(NULL, s);
 }
 
-int sim_shutdown(int fd) {
-    socket_shut_down(descriptor_get(fd)->socket);
-    return 0;
-}
-
 int sim_pipe(int fds[2]) {
-    struct socket *s = socket_new(this_machine);
+    struct socket *s = socket_new(this_machine, false);
 
     s->peer = s;
     fds[0] = fds[1] = descriptor_open(NULL, s);
     return 0;
 }
 
-/* ---- poll(). */
+/* ---- Waiting. */
+
+/* Wait until a socket is readable. Return false if the deadline comes first. */
+bool socket_await(struct socket *s, int64_t deadline) {
+    s->poller = this_fiber;
+    while (now < MIN(readable_at(s), deadline))
+        wait_until(MIN(readable_at(s), deadline));
+    s->poller = NULL;
+    return readable_at(s) <= now;
+}
 
 /* Fill in what a descriptor is ready for. Return when it will be readable. */
 static int64_t poll_one(struct pollfd *fd) {
-    if (fd->fd == STDERR_FILENO) {
-        fd->revents = POLLOUT;
-        return NEVER;
-    }
     struct socket *s = descriptor_get(fd->fd)->socket;
     int64_t at = (fd->events & POLLIN) ? readable_at(s) : NEVER;
 
@@ -266,13 +239,15 @@ static int64_t poll_one(struct pollfd *fd) {
     return at;
 }
 
-/* The event loop is the only caller that waits for a pipe. */
-static bool is_event_loop(const struct pollfd *fds) {
-    return fds->fd > STDERR_FILENO && is_pipe(descriptor_get(fds->fd)->socket);
-}
-
+/* Even a poll() that does not wait takes a moment, unless it asks about stderr.
+ * We know the event loop by its first descriptor, which is a pipe. */
 int sim_poll(struct pollfd *fds, nfds_t fd_count, int timeout_ms) {
-    /* Even a poll() that does not wait takes a moment. */
+    if (fds->fd == STDERR_FILENO) {
+        fds->revents = POLLOUT;
+        return 1;
+    }
+    bool is_event_loop =
+        fds->fd >= 0 && is_pipe(descriptor_get(fds->fd)->socket);
     int64_t timeout = timeout_ms * SECOND / this_machine->clock_per_mille;
     int64_t deadline = now + timeout + 20;
 
@@ -291,7 +266,7 @@ int sim_poll(struct pollfd *fds, nfds_t fd_count, int timeout_ms) {
         }
         if (ready_count > 0 || now >= deadline)
             return ready_count;
-        if (!is_event_loop(fds)) {
+        if (!is_event_loop) {
             wait_until(next_at);
             continue;
         }
@@ -299,34 +274,5 @@ int sim_poll(struct pollfd *fds, nfds_t fd_count, int timeout_ms) {
         invariants_check();
         wait_until(next_at);
         this_machine->process.is_between_iterations = false;
-    }
-}
-
-/* ---- Faults. */
-
-void network_cut(struct machine *from, const struct machine *to,
-                 int64_t until) {
-    int64_t *cut_until = &from->cut_until[to - machines];
-    *cut_until = MAX(*cut_until, until);
-}
-
-void network_stall(struct machine *a, struct machine *b, int64_t until) {
-    network_cut(a, b, until);
-    network_cut(b, a, until);
-}
-
-/* Make a socket's other end fail, and lose what is on its way there. */
-void socket_reset_peer(struct socket *s) {
-    s->peer->is_reset = true;
-    wake_poller(s->peer, now);
-}
-
-/* Break about half of a machine's links. */
-void network_reset_links(struct machine *m) {
-    for (int fd = 0; fd < COUNT(m->process.fds); fd++) {
-        struct socket *s = m->process.fds[fd].socket;
-
-        if (s != NULL && s->is_link && one_in(2))
-            socket_reset_peer(s->peer);
     }
 }

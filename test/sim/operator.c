@@ -1,10 +1,10 @@
 /*
- * operator.c - An operator who does what the README says, and no more.
+ * operator.c - An operator who does what the README says.
  *
- * The operator restarts, adds, replaces and decommissions nodes. This file also
- * keeps the faults within the store's assumption: at any time, every chain has
- * an intact replica, and at most one node has an old copy of a partition. Any
- * number of the others may be empty. A corrupt log counts as an old copy.
+ * The operator restarts, adds and decommissions nodes. This file also keeps the
+ * faults within the store's assumption: at any time, every chain has an intact
+ * replica, and at most one node has an old copy of a partition. Any number of
+ * the others may be empty. A corrupt log counts as an old copy.
  */
 #include "sim.h"
 
@@ -17,25 +17,24 @@ struct machine *machine_named(char name) {
     return NULL;
 }
 
-/* Return NULL if no node is running. */
-struct machine *random_running_machine(void) {
+/* Return NULL if no machine is running, apart from `except`. */
+struct machine *random_running_machine(const struct machine *except) {
     struct machine *chosen = NULL;
     int running_count = 0;
 
     FOR_EACH_MACHINE (m)
-        if (m->state == RUNNING && one_in(++running_count))
+        if (m->state == RUNNING && m != except && one_in(++running_count))
             chosen = m;
     return chosen;
 }
 
-/* ---- Damage. invariants.c notes when it has been repaired. */
+/* ---- The assumption. invariants.c notes when damage has been repaired. */
 
 static bool is_intact(const struct machine *m, int partition) {
     return m != NULL && m->damage[partition] == DAMAGE_NONE;
 }
 
-static bool may_damage(const struct machine *m, int partition,
-                       enum damage damage) {
+bool may_damage(const struct machine *m, int partition, enum damage damage) {
     FOR_EACH_MACHINE (other) {
         bool is_old = other->state != UNUSED && other != m &&
                       other->damage[partition] == DAMAGE_OLD;
@@ -48,22 +47,11 @@ static bool may_damage(const struct machine *m, int partition,
     return false;
 }
 
-/* Mark all logs of a machine as damaged, or return false if that is too
- * much. */
-bool operator_damage(struct machine *m, enum damage damage) {
-    for (int partition = 0; partition < CHAINS; partition++)
-        if (!may_damage(m, partition, damage))
-            return false;
-    for (int partition = 0; partition < CHAINS; partition++)
-        m->damage[partition] = damage;
-    return true;
-}
-
 /* We allow damage by looking at etcd's view, but a proposal may be on its way.
  * Say that A proposes to evict C, and we then empty A and B. No store could
  * survive that. So if a proposal would leave a chain no intact replica, and one
  * of them has not been heard from since its damage, etcd loses the proposal. */
-bool operator_foresaw(const struct view_summary *proposal) {
+bool may_propose(const struct view_summary *proposal) {
     for (int partition = 0; partition < CHAINS; partition++) {
         const char *replicas = proposal->chains[partition].replicas;
         bool has_intact = false, has_silent = false;
@@ -81,26 +69,6 @@ bool operator_foresaw(const struct view_summary *proposal) {
         if (!has_intact && has_silent)
             return false;
     }
-    return true;
-}
-
-/* Stop a node and empty its directory, or return false if that is too much. */
-bool operator_empty_disk(struct machine *m) {
-    if (!operator_damage(m, DAMAGE_EMPTY))
-        return false;
-    process_kill(m, one_in(2));
-    m->disk = disk_new();
-    return true;
-}
-
-/* Corrupt a log as disk_corrupt() does, or return false if that is too much. */
-bool operator_corrupt(struct machine *m, int partition, size_t depth) {
-    if (!may_damage(m, partition, DAMAGE_OLD) ||
-        disk_is_corrupt(m->disk, partition))
-        return false;
-    if (!disk_corrupt(m->disk, partition, depth))
-        return false;
-    m->damage[partition] = DAMAGE_OLD;
     return true;
 }
 
@@ -129,67 +97,44 @@ struct machine *operator_add_node(void) {
     return NULL;
 }
 
-/* Start an empty node under the name of one that is still running. */
-bool operator_replace(struct machine *m) {
-    if (m->state != RUNNING || m->server->view() == NULL)
-        return false;
-    for (int partition = 0; partition < CHAINS; partition++)
-        if (!may_damage(m, partition, DAMAGE_EMPTY))
-            return false;
-    struct machine *replacement = operator_start_empty(m->name);
-    if (replacement == NULL)
-        return false;
-    m->is_zombie = true;
-    return operator_damage(replacement, DAMAGE_EMPTY);
-}
-
 /* Ask any node to decommission `name`. Return true if it has accepted. */
 bool operator_decommission(char name) {
-    struct machine *m = random_running_machine();
-    char request[128], *response;
+    struct machine *m = random_running_machine(NULL);
+    char request[32];
 
     if (m == NULL)
         return false;
-    sprintf(request, "DELETE /_nodes/delete/%c HTTP/1.1" COMMON_HEADERS "\r\n",
-            name);
-    int status = http_call(m, request, 500 * MS, &response);
+    sprintf(request, "DELETE /_nodes/delete/%c", name);
+    int status = http_call(m, request, "\r\n", 500 * MS);
     trace("the operator asks %c to decommission %c: %d", m->name, name, status);
     return status == 202;
 }
 
-/* A corrupt log is removed. Return false if the node has no reason to
- * complain. */
-static bool remove_corrupt_log(struct machine *m, const char *words) {
-    const char *suffix = strstr(words, ".log");
-
-    /* A restart removes a copy, and finds out if it had become the log. */
-    if (strstr(words, ".copy is corrupt") != NULL)
-        return true;
-    if (suffix == NULL || !disk_is_corrupt(m->disk, suffix[-1] - '0'))
-        return false;
-    count("server: exits for a corrupt log");
-    disk_remove_log(m->disk, suffix[-1] - '0');
-    return true;
-}
-
-/* Read the last line of a process that has exited, and deal with it. */
+/* Read the last line of a process that has exited, and deal with it. The run
+ * fails unless a fault has given the process a reason. */
 void operator_on_exit(struct machine *m, int status) {
     const char *words = m->process.last_words;
+    const char *corrupt = strstr(words, ".log is corrupt");
 
-    process_kill(m, false);
     if (status == 0 && m->process.is_decommissioned) {
-        count("server: exits after a decommission");
+        count("server", "exits after a decommission");
         m->state = UNUSED;
     } else if (status == 0) {
-        count("server: exits after SIGTERM");
+        count("server", "exits after SIGTERM");
     } else if (strstr(words, "space") || strstr(words, "room")) {
-        count("server: exits for a full disk");
-        m->restart_at = MAX(disk_full_until(m->disk), now);
+        count("server", "exits for a full disk");
+        m->restart_at = MAX(m->disk.full_until, now);
     } else if (etcd_was_emptied && strstr(words, "another cluster than")) {
-        count("server: exits for a second cluster in etcd");
+        count("server", "exits for a second cluster in etcd");
     } else if (m->is_zombie && strstr(words, "taken over")) {
-        count("server: exits after being replaced");
-    } else if (!strstr(words, "is corrupt") || !remove_corrupt_log(m, words)) {
+        count("server", "exits after being replaced");
+    } else if (corrupt && disk_is_corrupt(&m->disk, corrupt[-1] - '0')) {
+        count("server", "exits for a corrupt log");
+        disk_remove_log(&m->disk, corrupt[-1] - '0');
+    } else if (strstr(words, ".copy is corrupt")) {
+        /* A restart removes the copy, unless it has become the log. */
+        count("server", "exits for a corrupt copy");
+    } else {
         fail("%c has exited: %s", m->name, words);
     }
 }
@@ -201,7 +146,7 @@ void *operator_restart_nodes(void *unused) {
             if (m->state == DOWN && now >= m->restart_at)
                 process_start(m);
             if (m->state == RUNNING && one_in(100))
-                disk_back_up(m->disk);
+                disk_back_up(&m->disk);
         }
     }
     return unused;
@@ -211,17 +156,19 @@ void *operator_restart_nodes(void *unused) {
 
 /* Return true if a node says that it is ready, and that all is in its place. */
 static bool reports_all_well(struct machine *m) {
-    char expected[64], *response;
+    char expected[64];
 
     sprintf(expected, "\"view\":%u,\"moving\":0,", newest.number);
-    http_call(m, "GET /_cluster_status HTTP/1.1" COMMON_HEADERS "\r\n", SECOND,
-              &response);
+    http_call(m, "GET /_cluster_status", "\r\n", SECOND);
     if (!settings.is_standalone && strstr(response, expected) == NULL)
         return false;
     if (strstr(response, "Down") || strstr(response, "Joining"))
         return false;
-    return http_call(m, "GET /_ready HTTP/1.1" COMMON_HEADERS "\r\n", SECOND,
-                     &response) == 200;
+    return http_call(m, "GET /_ready", "\r\n", SECOND) == 200;
+}
+
+static bool is_dead_member(const struct machine *m) {
+    return m->state == DEAD && strchr(newest.members, m->name) != NULL;
 }
 
 static bool has_converged(void) {
@@ -230,32 +177,17 @@ static bool has_converged(void) {
     for (int partition = 0; partition < CHAINS; partition++)
         if (newest.chains[partition].learner != '\0')
             return false;
-    FOR_EACH_MACHINE (m) {
-        bool is_member = strchr(newest.members, m->name) != NULL;
-        if (m->state == DOWN || (m->state == DEAD && is_member))
+    FOR_EACH_MACHINE (m)
+        if (m->state == DOWN || is_dead_member(m))
             return false;
-    }
-    if (newest.leaving[0] != '\0')
-        return false;
     FOR_EACH_MACHINE (m)
         if (m->state == RUNNING && !reports_all_well(m))
             return false;
-    return newest.number == number;
+    return newest.number == number && newest.leaving[0] == '\0';
 }
 
 /* A dead node is decommissioned. If that is refused or does not finish, because
  * a chain needs the node, the operator starts an empty node with its name. */
-static void clear_away(struct machine *m, bool has_waited) {
-    if (strchr(newest.members, m->name) == NULL)
-        return;
-    if (has_waited) {
-        count("operator: dead nodes started again");
-        process_start(m);
-    } else if (strchr(newest.leaving, m->name) == NULL) {
-        operator_decommission(m->name);
-    }
-}
-
 void operator_await_convergence(void) {
     int64_t began_at = now;
 
@@ -265,9 +197,12 @@ void operator_await_convergence(void) {
     while (!has_converged()) {
         if (now > began_at + 60 * SECOND)
             fail("the cluster does not converge: %s", view_text(&newest));
-        FOR_EACH_MACHINE (m)
-            if (m->state == DEAD)
-                clear_away(m, now > began_at + 3 * SECOND);
+        FOR_EACH_MACHINE (m) {
+            if (is_dead_member(m) && now > began_at + 3 * SECOND)
+                process_start(m);
+            else if (is_dead_member(m) && !strchr(newest.leaving, m->name))
+                operator_decommission(m->name);
+        }
         sleep_for(400 * MS);
     }
     trace("the cluster has converged");

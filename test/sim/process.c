@@ -18,43 +18,29 @@ static struct globals {
     size_t size;
 } globals[MACHINES];
 
-/* Find the writable segment of our newest copy, which is the last one
- * visited. */
-static int find_globals(struct dl_phdr_info *library, size_t size, void *out) {
-    struct globals *found = out;
+/* dlopen() loads a file only once, so each machine gets a copy in memory. The
+ * globals are the writable segment that the copy's ELF header lists. */
+void server_load(struct machine *m, const char *path) {
+    struct globals *g = &globals[m - machines];
+    int copy = memfd_create("server", 0);
+    char copy_path[64];
+    Dl_info info;
 
-    (void)size;
-    if (strncmp(library->dlpi_name, "/proc/", strlen("/proc/")) != 0)
-        return 0;
-    for (int i = 0; i < library->dlpi_phnum; i++) {
-        const ElfW(Phdr) *segment = &library->dlpi_phdr[i];
+    sendfile(copy, open(path, O_RDONLY), NULL, INT32_MAX);
+    sprintf(copy_path, "/proc/%d/fd/%d", getpid(), copy);
+    void *library = dlopen(copy_path, RTLD_NOW);
+    if (library == NULL)
+        fail("cannot load %s: %s", path, dlerror());
+    m->server = dlsym(library, "server");
 
-        if (segment->p_type == PT_LOAD && (segment->p_flags & PF_W)) {
-            found->address = (void *)(library->dlpi_addr + segment->p_vaddr);
-            found->size = segment->p_memsz;
-        }
-    }
-    return 0;
-}
-
-/* dlopen() loads a file only once, so each machine gets a copy in memory. */
-void servers_load(const char *path) {
-    for (int i = 0; i < MACHINES; i++) {
-        int original = open(path, O_RDONLY), copy = memfd_create("server", 0);
-        char copy_path[64];
-
-        sendfile(copy, original, NULL, INT32_MAX);
-        close(original);
-        sprintf(copy_path, "/proc/%d/fd/%d", getpid(), copy);
-        void *library = dlopen(copy_path, RTLD_NOW);
-        if (library == NULL)
-            fail("cannot load %s: %s", path, dlerror());
-        machines[i].server = dlsym(library, "server");
-
-        struct globals *g = &globals[i];
-        dl_iterate_phdr(find_globals, g);
-        g->initial = memcpy(malloc(g->size), g->address, g->size);
-    }
+    dladdr(m->server, &info);
+    char *base = info.dli_fbase;
+    const ElfW(Phdr) *segment = (void *)(base + ((ElfW(Ehdr) *)base)->e_phoff);
+    while (segment->p_type != PT_LOAD || !(segment->p_flags & PF_W))
+        segment++;
+    g->address = base + segment->p_vaddr;
+    g->size = segment->p_memsz;
+    g->initial = memcpy(malloc(g->size), g->address, g->size);
 }
 
 /* ---- Starting and stopping. A machine's index is the end of its address. */
@@ -64,10 +50,10 @@ static void *process_main(void *unused) {
     char *sync = settings.syncs_always ? "always" : "second";
     char *args[] = {"estoraje", "-name", name,    "-host", host,
                     "-sync",    sync,    "-etcd", etcd,    NULL};
+    int arg_count = settings.is_standalone ? 7 : 9;
 
     sprintf(host, "10.0.0.%d", (int)(this_machine - machines));
     sprintf(etcd, "http://10.0.0.%d:2379", MACHINES);
-    int arg_count = settings.is_standalone ? 7 : 9;
     args[arg_count] = NULL;
     this_machine->server->main(arg_count, args);
     return unused;
@@ -100,52 +86,32 @@ void process_kill(struct machine *m, bool is_silent) {
     m->restart_at = MIN(now + random_time(5 * SECOND), settings.faults_until);
 }
 
-void sim_sleep(int seconds) {
-    sleep_for(seconds * SECOND);
-}
-
-int sim_pthread_create(void *(*run)(void *), void *argument) {
-    fiber_spawn(this_machine, run, argument);
-    return 0;
-}
-
 int sim_sigaction(const struct sigaction *action) {
     this_machine->process.on_sigterm = action->sa_handler;
     return 0;
 }
 
-static void *deliver_sigterm(void *unused) {
-    this_machine->process.on_sigterm(SIGTERM);
-    return unused;
-}
-
-void process_terminate(struct machine *m) {
-    if (m->state == RUNNING && m->process.on_sigterm != NULL)
-        fiber_spawn(m, deliver_sigterm, NULL);
-}
-
 void sim_exit(int status) {
     trace("%c exits with status %d", this_machine->name, status);
+    process_kill(this_machine, false);
     operator_on_exit(this_machine, status);
-    fiber_exit();
+    fibers_run();
 }
 
 /* ---- Clocks. Each runs at its own rate, but the time of day is correct. */
 
 int sim_clock_gettime(struct timespec *time) {
     struct machine *m = this_machine;
-    int64_t local = now * m->clock_per_mille / 1000;
+    int64_t local = (now + m->clock_offset) * m->clock_per_mille / 1000;
 
-    local = MAX(local + m->clock_offset * m->clock_per_mille / 1000, 0);
     *time = (struct timespec){local / SECOND, local % SECOND * 1000};
 
     /* The worst moment for a pause is just after a look at the clock. */
     if (!m->process.is_between_iterations && hiccup(10000)) {
-        count("faults: pauses within an iteration");
-        m->paused_until =
-            MIN(now + random_time(3 * SECOND), settings.faults_until);
-        trace("FAULT: %c pauses until %.3f", m->name,
-              (double)m->paused_until / SECOND);
+        int64_t until = now + random_time(3 * SECOND);
+
+        count("faults", "pauses within an iteration");
+        fault_inject("pause", m, NULL, MIN(until, settings.faults_until));
         sleep_for(0);
     }
     return 0;
@@ -155,19 +121,27 @@ time_t sim_time(void) {
     return 1000000000 + now / SECOND;
 }
 
+void sim_sleep(int seconds) {
+    sleep_for(seconds * SECOND);
+}
+
 /* ---- Descriptors. */
+
+int fail_with(int error) {
+    errno = error;
+    return -1;
+}
 
 int descriptor_open(struct file *file, struct socket *socket) {
     struct descriptor *fds = this_machine->process.fds;
-    int fd = STDERR_FILENO + 1;
 
-    while (fds[fd].is_open) {
-        fd++;
-        if (fd == COUNT(this_machine->process.fds))
-            fail("%c leaks descriptors", this_machine->name);
+    for (int fd = STDERR_FILENO + 1; fd < COUNT(machines->process.fds); fd++) {
+        if (!fds[fd].is_open) {
+            fds[fd] = (struct descriptor){true, file, socket};
+            return fd;
+        }
     }
-    fds[fd] = (struct descriptor){true, file, socket};
-    return fd;
+    fail("%c leaks descriptors", this_machine->name);
 }
 
 struct descriptor *descriptor_get(int fd) {
@@ -194,20 +168,19 @@ ssize_t sim_read(int fd, void *data, size_t len) {
         return socket_read(descriptor->socket, data, len);
     assert(descriptor->file == NULL);
     for (size_t i = 0; i < len; i++)
-        ((char *)data)[i] = (char)random_bits();
+        ((char *)data)[i] = (char)random_below(256);
     return (ssize_t)len;
 }
 
 ssize_t sim_write(int fd, const void *data, size_t len) {
-    char *words = this_machine->process.last_words;
+    struct process *p = &this_machine->process;
 
     if (fd != STDERR_FILENO)
         return socket_write(descriptor_get(fd)->socket, data, len);
-    size_t kept_len = MIN(len, sizeof this_machine->process.last_words);
-    memcpy(words, data, kept_len);
-    words[kept_len - 1] = '\0';
-    if (strstr(words, "this node has been decommissioned") != NULL)
-        this_machine->process.is_decommissioned = true;
-    trace("  %c says: %s", this_machine->name, words);
+    snprintf(p->last_words, sizeof p->last_words, "%.*s", (int)len - 1,
+             (const char *)data);
+    if (strstr(p->last_words, "this node has been decommissioned") != NULL)
+        p->is_decommissioned = true;
+    trace("  %c says: %s", this_machine->name, p->last_words);
     return (ssize_t)len;
 }

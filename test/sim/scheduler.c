@@ -7,28 +7,19 @@
 #include "sim.h"
 
 #include <setjmp.h>
-#include <sys/mman.h>
 #include <ucontext.h>
 
 /* ---- Chance. */
 
-static uint64_t random_state;
-
-void random_seed(uint64_t seed) {
-    random_state = seed * 0x2545f4914f6cdd1d;
-}
+uint64_t random_state;
 
 /* This is SplitMix64 (Steele, Lea and Flood, 2014). */
-uint64_t random_bits(void) {
+int random_below(int limit) {
     random_state += 0x9e3779b97f4a7c15;
     uint64_t z = random_state;
     z = (z ^ z >> 30) * 0xbf58476d1ce4e5b9;
     z = (z ^ z >> 27) * 0x94d049bb133111eb;
-    return z ^ z >> 31;
-}
-
-int random_below(int limit) {
-    return (int)((random_bits() >> 32) * (uint64_t)limit >> 32);
+    return (int)(((z ^ z >> 31) >> 32) * (uint64_t)limit >> 32);
 }
 
 bool one_in(int n) {
@@ -49,14 +40,12 @@ bool hiccup(int rarity) {
 
 /* ---- Fibers. */
 
-#define STACK_BYTES (256 * 1024)
-
 struct fiber {
     struct fiber *next; /* In the agenda. */
     int64_t due_at;     /* A fiber that is NEVER due is not in the agenda. */
     struct machine *machine; /* It is NULL if this fiber is free. */
     bool has_begun;
-    void *(*run)(void *), *argument, *stack;
+    void *(*run)(void *), *argument;
     jmp_buf context;
 };
 
@@ -65,7 +54,7 @@ struct fiber *this_fiber;
 struct machine *this_machine;
 
 static struct fiber fibers[512], *agenda;
-static int fiber_count;
+static char stacks[COUNT(fibers)][256 * 1024];
 
 /* Move a fiber to its new place in the agenda. */
 static void schedule(struct fiber *fiber, int64_t at) {
@@ -89,12 +78,13 @@ static void schedule(struct fiber *fiber, int64_t at) {
 static void fiber_main(void) {
     this_fiber->has_begun = true;
     this_fiber->run(this_fiber->argument);
-    fiber_exit();
+    this_fiber->machine = NULL;
+    fibers_run();
 }
 
 /* Continue with the fiber that is due next. Only a new one needs setcontext(),
  * which is slow because it makes a system call. */
-static _Noreturn void run_next(void) {
+void fibers_run(void) {
     static ucontext_t start;
 
     while (agenda->machine->paused_until > agenda->due_at)
@@ -108,41 +98,33 @@ static _Noreturn void run_next(void) {
 
     if (start.uc_stack.ss_sp == NULL)
         getcontext(&start);
-    start.uc_stack.ss_sp = this_fiber->stack;
-    start.uc_stack.ss_size = STACK_BYTES;
+    start.uc_stack.ss_sp = stacks[this_fiber - fibers];
+    start.uc_stack.ss_size = sizeof *stacks;
     makecontext(&start, fiber_main, 0);
     setcontext(&start);
     abort();
 }
 
-void fiber_spawn(struct machine *m, void *(*run)(void *), void *argument) {
-    struct fiber *fiber = fibers;
+struct fiber *fiber_spawn(struct machine *m, void *(*run)(void *), void *arg) {
+    struct fiber *f = fibers;
 
-    while (fiber->machine != NULL)
-        fiber++;
-    if (fiber == fibers + fiber_count) {
-        fiber_count++;
-        assert(fiber_count < COUNT(fibers));
-        fiber->stack = mmap(NULL, STACK_BYTES, PROT_READ | PROT_WRITE,
-                            MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
-    }
-    fiber->due_at = NEVER;
-    fiber->machine = m;
-    fiber->has_begun = false;
-    fiber->run = run;
-    fiber->argument = argument;
-    schedule(fiber, now);
+    while (f->machine != NULL)
+        f++;
+    assert(f < fibers + COUNT(fibers) - 1);
+    *f = (struct fiber){.due_at = NEVER, m, .run = run, arg};
+    schedule(f, now);
+    return f;
 }
 
-/* End a fiber's wait_until() no later than `at`. */
+/* End the wait_until() of a fiber, if there is one, no later than `at`. */
 void fiber_wake(struct fiber *fiber, int64_t at) {
-    if (at < fiber->due_at)
+    if (fiber != NULL && at < fiber->due_at)
         schedule(fiber, at);
 }
 
-/* End all fibers of a machine. If the caller is one, it must exit next. */
+/* End all fibers of a machine. If the caller is one, it calls fibers_run(). */
 void fibers_kill(const struct machine *m) {
-    for (struct fiber *f = fibers; f < fibers + fiber_count; f++) {
+    for (struct fiber *f = fibers; f->run != NULL; f++) {
         if (f->machine == m) {
             schedule(f, NEVER);
             f->machine = NULL;
@@ -150,17 +132,11 @@ void fibers_kill(const struct machine *m) {
     }
 }
 
-void fiber_exit(void) {
-    if (this_fiber != NULL)
-        this_fiber->machine = NULL;
-    run_next();
-}
-
 /* Let the other fibers run until a time, or until fiber_wake(). */
 void wait_until(int64_t at) {
     schedule(this_fiber, at);
     if (_setjmp(this_fiber->context) == 0)
-        run_next();
+        fibers_run();
 }
 
 /* Let the other fibers run, and ignore fiber_wake(). */
@@ -169,4 +145,18 @@ void sleep_for(int64_t time) {
     do
         wait_until(end);
     while (now < end);
+}
+
+/* ---- The server's threads are fibers too. */
+
+int sim_pthread_create(pthread_t *thread, void *(*run)(void *), void *arg) {
+    *thread = (pthread_t)fiber_spawn(this_machine, run, arg);
+    return 0;
+}
+
+/* If a later thread of this process reuses the fiber, we wait for that too. */
+int sim_pthread_join(pthread_t thread) {
+    while (((struct fiber *)thread)->machine == this_machine)
+        sleep_for(MS);
+    return 0;
 }

@@ -17,14 +17,16 @@ static void await_replica(char name, bool is_wanted) {
             if (now >= deadline)
                 fail("%c is not %s: %s", name,
                      is_wanted ? "promoted" : "evicted", view_text(&newest));
-            etcd_await_change(deadline);
+            wait_until(deadline);
         }
     }
 }
 
-static void keep_down(struct machine *m, int64_t until) {
+/* Stop a node until the script sets `restart_at`. */
+static void keep_down(struct machine *m) {
+    trace("FAULT: %c dies", m->name);
     process_kill(m, one_in(2));
-    m->restart_at = until;
+    m->restart_at = NEVER;
 }
 
 /* Return a running machine whose clients will have to expect errors. */
@@ -32,7 +34,7 @@ static struct machine *choose_victim(void) {
     struct machine *m;
 
     do
-        m = random_running_machine();
+        m = random_running_machine(NULL);
     while (m->is_affected);
     m->is_affected = true;
     return m;
@@ -40,44 +42,24 @@ static struct machine *choose_victim(void) {
 
 /* One fault that lasts causes only a pause, and its end not even that. */
 static void lasting_fault(void) {
+    static const char *const names[] = {
+        "crash",         "power cut", "empty disk",       "pause",
+        "node isolated", "hung disk", "link cut one way", "link stalled"};
+    const char *name = names[random_below(COUNT(names))];
     struct machine *m = choose_victim();
-    int64_t until = now + 6 * SECOND;
+    struct machine *other = strstr(name, "link") ? choose_victim() : NULL;
     uint32_t number_before = newest.number;
 
     pause_until = now + 3 * SECOND;
-    switch (random_below(6)) {
-    case 0:
-        trace("FAULT: %c crashes", m->name);
-        if (one_in(2))
-            operator_empty_disk(m);
-        keep_down(m, until);
-        break;
-    case 1:
-        trace("FAULT: %c pauses", m->name);
-        m->paused_until = until;
-        break;
-    case 2:
-        trace("FAULT: %c is isolated", m->name);
-        isolate(BIT(m), one_in(2), until);
-        break;
-    case 3:
-        trace("FAULT: the disk of %c hangs", m->name);
-        disk_hang(m->disk, until);
-        pause_until +=
-            settings.think_time + SECOND; /* A write must find out. */
-        break;
-    default: {
-        struct machine *other = choose_victim();
-        trace("FAULT: the link from %c to %c breaks", m->name, other->name);
-        network_cut(m, other, until);
-        network_cut(other, m, PICK(0, until));
-    }
-    }
-    sleep_for(until - now - 1500 * MS);
+    fault_inject(name, m, other, now + 6 * SECOND);
+    m->restart_at = now + 6 * SECOND;
+
+    /* Only a write notices a hung disk, so the view may change late. */
+    if (m->disk.hung_until > now)
+        pause_until += settings.think_time + SECOND;
+    sleep_for(4500 * MS);
     uint32_t number = newest.number;
     sleep_for(1400 * MS);
-
-    /* A hung disk is noticed only after a write, so its view may be late. */
     if (newest.number != number && newest.number > number_before + 1)
         fail("the view keeps changing: %s", view_text(&newest));
 }
@@ -94,11 +76,10 @@ static void planned_change(void) {
             fail("the decommission is refused");
         break;
     case 2:
-        process_terminate(choose_victim());
+        fault_inject("SIGTERM", choose_victim(), NULL, now);
         break;
     default:
-        trace("FAULT: etcd is down");
-        isolate(ALL_MACHINES, true, now + 5 * SECOND);
+        fault_inject("etcd down", machines, NULL, now + 5 * SECOND);
         sleep_for(4 * SECOND);
     }
     sleep_for(SECOND);
@@ -109,11 +90,10 @@ static void planned_change(void) {
 static void death_during_maintenance(void) {
     struct machine *a = choose_victim(), *b = choose_victim();
 
-    keep_down(b, NEVER);
+    keep_down(b);
     await_replica(b->name, false);
     sleep_for(2 * SECOND + random_time(SECOND));
-    trace("FAULT: %c dies", a->name);
-    keep_down(a, NEVER);
+    keep_down(a);
     b->restart_at = now + random_time(3 * SECOND);
     await_replica(b->name, true);
     await_replica(a->name, false);
@@ -133,11 +113,12 @@ static void unheard_promotion(void) {
     operator_add_node();
     operator_add_node();
     while (strlen(chain->replicas) < 3)
-        etcd_await_change(NEVER);
-    trace("FAULT: %c and %c reach only each other", a->name, b->name);
-    isolate(BIT(a) | BIT(b), true, now + 5 * SECOND);
+        wait_until(NEVER);
+    fault_inject("two nodes isolated", a, b, now + 5 * SECOND);
+    ETCD->cut_until[a - machines] = now + 5 * SECOND;
+    ETCD->cut_until[b - machines] = now + 5 * SECOND;
     if (one_in(2))
-        operator_replace(b);
+        fault_inject("running node replaced", b, NULL, now);
     sleep_for(5 * SECOND);
 }
 
@@ -148,20 +129,18 @@ static void refill_from_last_copy(void) {
 
     FOR_EACH_MACHINE (m)
         if (m->state == RUNNING && m != last)
-            operator_empty_disk(m);
+            fault_inject("empty disk", m, NULL, now);
     settings.window = 200;
     settings.network_delay = 30 * MS;
     sleep_for(SECOND + random_below(1500 * MS));
-    trace("FAULT: %c is isolated", last->name);
-    isolate(BIT(last), true, now + 3 * SECOND);
+    fault_inject("node isolated", last, NULL, now + 3 * SECOND);
     sleep_for(3 * SECOND);
     settings.window = 4000;
 }
 
 /* A head's last record is a marker, which no client ever reads. It gets
  * corrupt, and a link reconnects, so the successor names that record in its
- * FETCH. The head must notice the corruption, rather than blame the
- * successor. */
+ * FETCH. The head must notice the corruption, and not blame the successor. */
 static void corrupt_marker(void) {
     struct machine *m = choose_victim();
 
@@ -172,7 +151,8 @@ static void corrupt_marker(void) {
     sleep_for(200 * MS);
     struct machine *head = machine_named(newest.chains[0].replicas[0]);
     trace("FAULT: the last record of %c is corrupt", head->name);
-    operator_corrupt(head, 0, 1);
+    disk_corrupt(&head->disk, 0, 1);
+    head->damage[0] = DAMAGE_OLD;
     network_reset_links(head);
     sleep_for(SECOND);
 }
@@ -181,7 +161,7 @@ static void corrupt_marker(void) {
  * They must not claim that keys are absent, and all is well when the disks are
  * back. This is the one story in which no replica is intact for a while. */
 static void unmounted_disks(void) {
-    struct disk *disks[MACHINES];
+    struct disk disks[MACHINES];
 
     trace("FAULT: all nodes start with empty directories");
     FOR_EACH_MACHINE (m) {
@@ -199,24 +179,30 @@ static void unmounted_disks(void) {
     }
 }
 
-static const struct script scripts[] = {
-    {"scripts: one lasting fault", lasting_fault, 3},
-    {"scripts: one lasting fault", lasting_fault, 5},
-    {"scripts: one planned change", planned_change, 3},
-    {"scripts: one planned change", planned_change, 4},
-    {"scripts: a death during maintenance", death_during_maintenance, 3},
-    {"scripts: an unheard promotion", unheard_promotion, 2},
-    {"scripts: a refill from the last copy", refill_from_last_copy, 3},
-    {"scripts: a corrupt marker", corrupt_marker, 3},
-    {"scripts: unmounted disks", unmounted_disks, 3},
+static const struct script {
+    const char *name;
+    void (*run)(void);
+    int node_count;
+} scripts[] = {
+    {"one lasting fault", lasting_fault, 3},
+    {"one lasting fault", lasting_fault, 5},
+    {"one planned change", planned_change, 3},
+    {"one planned change", planned_change, 4},
+    {"a death during maintenance", death_during_maintenance, 3},
+    {"an unheard promotion", unheard_promotion, 2},
+    {"a refill from the last copy", refill_from_last_copy, 3},
+    {"a corrupt marker", corrupt_marker, 3},
+    {"unmounted disks", unmounted_disks, 3},
 };
 
-const struct script *script_choose(void) {
-    return &scripts[random_below(COUNT(scripts))];
-}
+void script_run(void) {
+    const struct script *script = &scripts[random_below(COUNT(scripts))];
 
-void script_run(const struct script *script) {
-    count(script->name);
+    count("scripts", script->name);
+    settings.node_count = script->node_count;
+    settings.network_delay = PICK(300, 3000, 15000);
+    settings.sync_delay = PICK(1, 20) * MS;
+    cluster_start();
     operator_await_convergence();
     sleep_for(1500 * MS + random_below(SECOND));
     script->run();

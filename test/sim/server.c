@@ -25,16 +25,15 @@
 #define close                     sim_close
 #define connect(fd, to, len)      sim_connect(fd, to)
 #define fdatasync                 sim_fsync
-#define freeaddrinfo              free
 #define fsync                     sim_fsync
 #define ftruncate                 sim_ftruncate
-#define getaddrinfo(h, p, i, r)   ((void)(i), sim_getaddrinfo(h, p, r))
 #define lseek(fd, ...)            sim_file_size(fd)
 #define open(name, ...)           sim_open(name, (int[]){__VA_ARGS__}[0])
 #define pipe                      sim_pipe
 #define poll                      sim_poll
 #define pread                     sim_pread
-#define pthread_create(t, a, ...) ((void)(t), sim_pthread_create(__VA_ARGS__))
+#define pthread_create(t, a, ...) sim_pthread_create(t, __VA_ARGS__)
+#define pthread_join(t, result)   sim_pthread_join(t)
 #define pwrite                    sim_pwrite
 #define read                      sim_read
 #define rename                    sim_rename
@@ -46,9 +45,6 @@
 #define time(unused)              sim_time()
 #define unlink                    sim_unlink
 #define write                     sim_write
-#define getnameinfo(address, len, ip, size, ...)                           \
-    (!inet_ntop(AF_INET, &((struct sockaddr_in *)(address))->sin_addr, ip, \
-                size))
 
 /* These calls succeed, and do nothing. */
 #define chdir(...)      0

@@ -6,11 +6,9 @@
  * passes only when they all wait, and all chance comes from one seed. A run of
  * half a minute thus takes milliseconds, and can be repeated exactly.
  *
- * The sections of this file follow the files that implement them.
+ * Read direct() in main.c first, and then faults.c and history.c. The sections
+ * of this file follow the files that implement them.
  */
-#ifndef SIM_H
-#define SIM_H
-
 #include "server.h"
 
 #define MIN(a, b)    ((a) < (b) ? (a) : (b))
@@ -21,8 +19,6 @@
 #define SECOND (1000 * MS)
 #define NEVER  INT64_MAX
 
-#define KEYS 8
-
 /* ---- main.c: runs. Each has its own settings. */
 
 extern struct settings {
@@ -30,27 +26,34 @@ extern struct settings {
     bool is_standalone, syncs_always;
     int64_t network_delay, sync_delay, think_time; /* These are maximums. */
     size_t window;        /* A link holds this many bytes in each direction. */
-    int64_t faults_until; /* No fault lasts beyond this time. */
+    int64_t faults_until; /* No random fault lasts beyond this time. */
     int hiccup_percent;   /* See hiccup(). */
 } settings;
 
-extern bool is_tracing;
-void print_trace(const char *format, ...) __attribute__((format(printf, 1, 2)));
-_Noreturn void fail(const char *format, ...)
-    __attribute__((format(printf, 1, 2)));
-#define trace(...) (is_tracing ? print_trace(__VA_ARGS__) : (void)0)
+extern long seed;
+extern bool is_tracing, checks_only_clients;
+extern struct fiber *director; /* Every new view ends its wait_until(). */
 
-/* Count an event for the final report. The name is a string literal. */
-void count(const char *name);
+#define CHECK_FAILED 3 /* A run that ends with any other error has crashed. */
+
+#define seconds(time)   ((double)(time) / SECOND)
+#define print_line(...) (printf(__VA_ARGS__), putchar('\n'))
+#define print_time()    printf("%7.3f ", seconds(now))
+#define trace(...) \
+    (is_tracing ? (void)(print_time(), print_line(__VA_ARGS__)) : (void)0)
+#define fail(...) \
+    (printf("SEED=%ld: ", seed), print_line(__VA_ARGS__), _exit(CHECK_FAILED))
+
+void count(const char *group, const char *name);
+void cluster_start(void);
 
 /* ---- scheduler.c: chance, time and fibers. */
 
+extern uint64_t random_state;
 extern int64_t now;
 extern struct fiber *this_fiber;
 extern struct machine *this_machine;
 
-void random_seed(uint64_t seed);
-uint64_t random_bits(void);
 int random_below(int limit);
 bool one_in(int n);
 int64_t random_time(int64_t max);
@@ -58,10 +61,10 @@ bool hiccup(int rarity);
 #define PICK(...) \
     (int64_t[]){__VA_ARGS__}[random_below(COUNT(((int64_t[]){__VA_ARGS__})))]
 
-void fiber_spawn(struct machine *m, void *(*run)(void *), void *argument);
+struct fiber *fiber_spawn(struct machine *m, void *(*run)(void *), void *arg);
 void fiber_wake(struct fiber *fiber, int64_t at);
 void fibers_kill(const struct machine *m);
-_Noreturn void fiber_exit(void);
+_Noreturn void fibers_run(void);
 void wait_until(int64_t at);
 void sleep_for(int64_t time);
 
@@ -85,7 +88,12 @@ struct machine {
     int64_t restart_at, paused_until;
     int64_t clock_offset, clock_per_mille;
     int64_t cut_until[MACHINES + 2]; /* Nothing gets from here to there. */
-    struct disk *disk;
+
+    struct disk {
+        struct directory *files, *backup;
+        int64_t hung_until, full_until;
+        size_t room; /* While it is full, it can take so many more bytes. */
+    } disk;
 
     const struct server *server;
     struct process {
@@ -98,34 +106,26 @@ struct machine {
     } process;
 };
 
+/* etcd has a machine too, and the clients and the operator share one. */
 extern struct machine machines[MACHINES + 2];
-
-/* Besides the nodes, etcd has a machine, and the clients and operator share
- * one. */
 #define ETCD    (&machines[MACHINES])
 #define OUTSIDE (&machines[MACHINES + 1])
 
 #define BIT(m)              (1u << ((m)-machines))
-#define ALL_MACHINES        (BIT(ETCD) - 1)
 #define FOR_EACH_MACHINE(m) for (struct machine *m = machines; m < ETCD; m++)
 
-void servers_load(const char *path);
+void server_load(struct machine *m, const char *path);
 void process_start(struct machine *m);
 void process_kill(struct machine *m, bool is_silent);
-void process_terminate(struct machine *m);
 int descriptor_open(struct file *file, struct socket *socket);
 struct descriptor *descriptor_get(int fd);
+int fail_with(int error);
 
 /* ---- disk.c: a data directory, with a cache that a power cut destroys. */
 
-struct disk *disk_new(void);
+struct disk disk_new(void);
 void disk_back_up(struct disk *disk);
-bool disk_has_backup(const struct disk *disk);
-void disk_restore(struct disk *disk);
 void disk_lose_power(struct disk *disk);
-void disk_hang(struct disk *disk, int64_t until);
-void disk_fill(struct disk *disk, size_t room, int64_t until);
-int64_t disk_full_until(const struct disk *disk);
 bool disk_corrupt(struct disk *disk, int partition, size_t depth);
 bool disk_is_corrupt(const struct disk *disk, int partition);
 void disk_remove_log(struct disk *disk, int partition);
@@ -133,39 +133,36 @@ const void *disk_saved_view(const struct disk *disk);
 
 /* ---- network.c: sockets and pipes. */
 
-void network_cut(struct machine *from, const struct machine *to, int64_t until);
-void network_stall(struct machine *a, struct machine *b, int64_t until);
-void network_reset_links(struct machine *m);
 ssize_t socket_read(struct socket *s, void *data, size_t len);
 ssize_t socket_write(struct socket *s, const void *data, size_t len);
 void socket_close(struct socket *s, bool is_silent);
 void socket_reset_peer(struct socket *s);
-struct socket *socket_dial(struct machine *to);
+struct socket *socket_dial(struct machine *to, bool is_link);
 bool socket_await(struct socket *s, int64_t deadline);
+void network_reset_links(struct machine *m);
 
 /* ---- etcd.c: one key, and compare-and-swap. */
 
 extern struct view_summary newest; /* The newest view of the real cluster. */
-extern bool etcd_was_emptied;
+extern bool etcd_has_gone_back, etcd_was_emptied;
 
 void *etcd_serve(void *socket);
 bool etcd_has_held(const struct view_summary *view);
-void etcd_await_change(int64_t deadline);
-void etcd_go_back(uint32_t number);
-void etcd_put(const void *view);
+void etcd_go_back(void);
 const char *view_text(const struct view_summary *view);
 
-/* ---- clients.c and history.c: requests, and whether the responses fit. */
+/* ---- clients.c, history.c and invariants.c: requests and checks. */
 
-enum method { GET, HEAD, LIST, PUT, DELETE };
+#define KEYS 8
 
 struct operation {
     int id, key;
-    enum method method;
+    enum { GET, HEAD, LIST, PUT, DELETE } method;
     enum { ALWAYS, IF_MATCH, IF_NONE_MATCH } condition;
     struct operation *subject; /* The PUT whose ETag it names, or NULL for *. */
-    int ttl, wait;             /* In seconds. */
-    int value_len;
+    int value_len, ttl;
+    bool waits;       /* It is a read with ?wait=1. */
+    bool is_promised; /* It has begun after a script has set `pause_until`. */
     int64_t began_at, decided_at;
 
     int status;              /* It is 0 without a complete response. */
@@ -175,55 +172,41 @@ struct operation {
     bool is_decided;         /* A client knows what has happened. */
 };
 
+#define is_write(op) ((op)->method == PUT || (op)->method == DELETE)
+
 /* A script may promise that clients see nothing but a pause until this time. */
 extern int64_t pause_until;
+extern const char key_names[KEYS][3];
+extern char response[];
 
-#define COMMON_HEADERS "\r\nHost: sim\r\nConnection: close\r\n"
-
+int http_call(struct machine *m, const char *request, const char *rest,
+              int64_t patience);
 void clients_start(void);
 void clients_finish(void);
-int http_call(struct machine *m, const char *request, int64_t patience,
-              char **response);
-const char *key_name(int key);
 
 struct operation *history_begin(struct operation op);
 struct operation *history_find(int id);
 void history_decide(struct operation *op);
 void history_on_durable(const char *bytes, size_t len);
 void history_check(void);
-
-/* ---- invariants.c: checks that look inside the nodes. */
-
-extern bool checks_only_clients;
 void invariants_check(void);
 
 /* ---- operator.c, faults.c and scripts.c: what happens to the cluster. */
 
 struct machine *machine_named(char name);
-struct machine *random_running_machine(void);
-void *operator_restart_nodes(void *unused);
-void operator_on_exit(struct machine *m, int status);
-bool operator_corrupt(struct machine *m, int partition, size_t depth);
-bool operator_damage(struct machine *m, enum damage damage);
-bool operator_foresaw(const struct view_summary *proposal);
-bool operator_empty_disk(struct machine *m);
-bool operator_replace(struct machine *m);
+struct machine *random_running_machine(const struct machine *except);
+bool may_damage(const struct machine *m, int partition, enum damage damage);
+bool may_propose(const struct view_summary *proposal);
 struct machine *operator_start_empty(char name);
 struct machine *operator_add_node(void);
 bool operator_decommission(char name);
+void operator_on_exit(struct machine *m, int status);
+void *operator_restart_nodes(void *unused);
 void operator_await_convergence(void);
 
-void faults_run(void);
+bool fault_inject(const char *name, struct machine *victim,
+                  struct machine *other, int64_t until);
+void fault_inject_any(void);
 void faults_aim(void);
-void isolate(unsigned set, bool loses_etcd, int64_t until);
-
-struct script {
-    const char *name;
-    void (*run)(void);
-    int node_count;
-};
-
-const struct script *script_choose(void);
-void script_run(const struct script *script);
-
-#endif
+void faults_run(void);
+void script_run(void);
