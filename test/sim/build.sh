@@ -15,7 +15,7 @@ constants='
     READ_BYTES=2048 INDEX_BLOCK_BYTES=256 GARBAGE_MIN=1000 COMPACTION_BYTES=200
     EXPIRY_BUCKETS=4 EXPIRY_BATCH=1 LISTING_BUCKETS=6 LARGE_BYTES=512
     PIECE_BYTES=256 URGENT_BACKLOG_MAX=2000 BULK_BACKLOG_MAX=500
-    VALUE_MAX=1500'
+    VALUE_MAX=1500 LINKS_MAX=14'
 
 # Short names make short views, which the nodes encode and hash all the time.
 edits='s/name\[120\], address\[128\], ip\[52\]/name[12], address[20], ip[12]/'
@@ -33,5 +33,6 @@ sed "$edits" ring.c >"$directory/shrunk/ring.c"
 sed "$edits" ring.h >"$directory/shrunk/ring.h"
 
 # The globals are reset for each process, so none of them may be read-only.
-${CC:-cc} -std=c11 -w -g "$@" -shared -fPIC -Wl,-z,norelro,-Bsymbolic \
+${CC:-cc} -std=c11 -w -g "$@" -shared -fPIC -fno-plt \
+    -fno-semantic-interposition -Wl,-z,norelro,-Bsymbolic \
     -I"$directory/shrunk" -o "$directory/server.so" test/sim/server.c
