@@ -2,75 +2,51 @@
 # Plant each bug of mutants.list in a copy of the server, and see that the
 # simulation catches it. The server's own assertions are turned off.
 #
-# Usage: mutants.sh SIM               Test all mutants, or those in $ONLY.
-#        mutants.sh --plant NAME FILE   Only write one mutant to a file.
+# Usage: mutants.sh SIM                 Test all mutants, or those in $ONLY.
+#        mutants.sh --plant NAME FILE   Write one to a file, and describe it.
 set -u
 
-# plant FILE EDIT...
-plant() {
-    file=$1
-    shift
-    cp estoraje.c "$file"
+# mutants.list calls this function for each of its entries.
+mutant() {
+    [ "$1" = "$wanted" ] || return 0
+    echo "$2"
+    shift 2
     for edit in "$@"; do
-        sed "$edit" "$file" >"$file.new"
-        if cmp -s "$file" "$file.new"; then
+        sed -i.old "$edit" "$file"
+        if cmp -s "$file" "$file.old"; then
             echo "This edit in mutants.list no longer applies: $edit" >&2
-            return 1
+            exit 1
         fi
-        mv "$file.new" "$file"
     done
-}
-
-# catch NAME EDIT...
-catch() {
-    directory=build/mutants/$1
-    shift
-    mkdir -p "$directory"
-    plant "$directory/estoraje.c" "$@" || return 1
-    test/sim/build.sh "$directory/estoraje.c" "$directory" -O1 -DNDEBUG ||
-        return 1
-    RUNS=${RUNS:-30000} FAILURES=1 "$simulation" "$directory/server.so" \
-        >"$directory/output" 2>&1
-
-    # A crash would show nothing about the simulation's checks.
-    grep '^SEED=' "$directory/output" | grep -v -m 1 'signal'
+    exit 0
 }
 
 if [ "$1" = --plant ]; then
     wanted=$2
-    target=$3
-    mutant() {
-        [ "$1" = "$wanted" ] || return 0
-        shift 2
-        plant "$target" "$@" || exit 1
-    }
+    file=$3
+    cp estoraje.c "$file"
     . test/sim/mutants.list
-    exit
+    echo "mutants.list has no mutant named $wanted." >&2
+    exit 1
 fi
 
-simulation=$1
-caught=0
+# Every rule of the server must have a mutant with its name.
+names=$(sed -n 's/^mutant \([^ ]*\).*/\1/p; s/.* \([A-Z]*\) RULE:.*/\L\1/p' \
+    test/sim/mutants.list estoraje.c | sort -u | grep -Ex "${ONLY:-.*}")
 missed=0
-mutant() {
-    name=$1
-    shift 2
-    echo "$name" | grep -Eqx "${ONLY:-.*}" || return 0
-    if verdict=$(catch "$name" "$@"); then
-        caught=$((caught + 1))
-    else
-        verdict='NOT CAUGHT'
-        missed=$((missed + 1))
-    fi
-    printf '%-18s %.61s\n' "$name" "$verdict"
-}
-. test/sim/mutants.list
+for name in $names; do
+    directory=build/mutants/$name
+    rm -rf "$directory"
+    mkdir -p "$directory"
+    "$0" --plant "$name" "$directory/estoraje.c" >"$directory/output" &&
+        test/sim/build.sh "$directory/estoraje.c" "$directory" -O1 -DNDEBUG &&
+        RUNS=${RUNS:-30000} FAILURES=1 "$1" "$directory/server.so" \
+            >>"$directory/output" 2>&1
 
-rules=$(grep -o '[A-Z]* RULE:' estoraje.c | cut -d ' ' -f 1)
-for rule in $rules; do
-    if ! grep -qi "^mutant $rule " test/sim/mutants.list; then
-        echo "The $rule RULE has no mutant."
+    # A crash would show nothing about the simulation's checks.
+    verdict=$(grep '^SEED=' "$directory/output" | grep -v -m 1 crashed) ||
         missed=$((missed + 1))
-    fi
+    printf '%-18s %.61s\n' "$name" "${verdict:-NOT CAUGHT}"
 done
-echo "$caught caught, $missed missed"
+echo "$(($(echo "$names" | wc -w) - missed)) caught, $missed missed"
 [ "$missed" = 0 ]

@@ -39,12 +39,11 @@ start_puzzle() {
     mkdir -p $hidden
     names=$(awk '/^mutant / { print $2 }' test/sim/mutants.list | shuf)
     for name in $names; do
-        test/sim/mutants.sh --plant "$name" $source || exit 1
+        bug=$(test/sim/mutants.sh --plant "$name" $source) || exit 1
         is_bug_in_part_one || continue
         simulate 1000
         [ -n "$seed" ] || continue
-        sed -n "/^mutant $name /{n;p;}" test/sim/mutants.list |
-            cut -d '"' -f 2 >$hidden/bug
+        echo "$bug" >$hidden/bug
         return
     done
     echo "The clients have noticed none of the bugs." >&2
