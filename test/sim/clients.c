@@ -162,9 +162,11 @@ static void check_available(const struct operation *op) {
     if (now > MAX(op->began_at, pause_until) + (op->waits ? 2 : 1) * SECOND)
         fail("#%d has taken too long", op->id);
 
+    /* Any change ends a wait, even if it is undone before the response. */
     bool is_still_absent = op->status == 404 && op->condition != IF_NONE_MATCH;
     bool is_early = op->waits && now < op->began_at + 900 * MS;
-    if ((op->status == 304 || is_still_absent) && is_early)
+    if ((op->status == 304 || is_still_absent) && is_early &&
+        history_is_quiet(op))
         fail("#%d has not waited for a change", op->id);
 }
 

@@ -49,6 +49,20 @@ void history_decide(struct operation *op) {
     op->is_decided = true;
 }
 
+/* Return true if nothing can have changed a key since a read began. Ten seconds
+ * are enough for any TTL to run out, even with a pause. */
+bool history_is_quiet(const struct operation *read) {
+    for (int id = 1; id <= operation_count; id++) {
+        const struct operation *op = &operations[id];
+        int64_t over_at = op->decided_at + (op->ttl > 0 ? 10 * SECOND : 0);
+        bool is_over = op->is_decided && over_at < read->began_at;
+
+        if (op->key == read->key && is_write(op) && !is_over)
+            return false;
+    }
+    return true;
+}
+
 /* Note which values a machine has in a log that will survive a power cut. */
 void history_on_durable(const char *bytes, size_t len) {
     const char *end = bytes + len;

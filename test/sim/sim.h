@@ -187,6 +187,7 @@ void clients_finish(void);
 struct operation *history_begin(struct operation op);
 struct operation *history_find(int id);
 void history_decide(struct operation *op);
+bool history_is_quiet(const struct operation *read);
 void history_on_durable(const char *bytes, size_t len);
 void history_check(void);
 void invariants_check(void);
