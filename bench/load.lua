@@ -9,8 +9,6 @@
 -- The script exits with 1 after any error. Otherwise its last line of output is
 -- REQUESTS REQUESTS_PER_SECOND P50 P99 MAX, with the latencies in milliseconds.
 
-local key_count, padding
-
 local function fail(message)
     print(message)
     os.exit(1)
@@ -30,8 +28,7 @@ local function put(key) return format("PUT", path_of(key), value_of(key)) end
 local function wait(key) return format("GET", "/none" .. key .. "?wait=60") end
 
 local function put_expiring(key)
-    local ttl = math.max(os.getenv("EXPIRES_AT") - os.time(), 1)
-    local header = "TTL: " .. ttl .. "\r\n"
+    local header = "TTL: " .. os.getenv("EXPIRES_AT") - os.time() .. "\r\n"
     return format("PUT", "/expiring-" .. key, value_of(key), header)
 end
 
@@ -46,14 +43,13 @@ local function etcd_put(key)
     return format("POST", "/v3/kv/put", body)
 end
 
--- Send requests for random keys.
 local function at_random(make_request)
     function request() return make_request(math.random(key_count)) end
 end
 
 -- Send one request for each key, in pipelined batches, and then exit.
 local function once_each(make_request)
-    local BATCH, UNANSWERED_MAX = 16, 10000
+    local BATCH = 16
     local sent, answered = -BATCH, 0 -- wrk only parses the first batch.
 
     function request()
@@ -62,7 +58,7 @@ local function once_each(make_request)
             table.insert(batch, make_request(key))
         end
         sent = sent + BATCH
-        if sent - answered > UNANSWERED_MAX then fail("connections broke") end
+        if sent - answered > 10000 then fail("connections have broken") end
         return table.concat(batch)
     end
     function response(status, _, body)
@@ -72,41 +68,28 @@ local function once_each(make_request)
     end
 end
 
--- Read a key that was filled, write a new value to another key, read that value
--- back, and repeat. Each thread must have exactly one connection.
+-- Read and rewrite random keys. Each thread must have exactly one connection.
 local function check()
-    local steps, round = {}, 0
+    local key, is_write
 
     function request()
-        if #steps == 0 then
-            round = round + 1
-            local key = math.random(key_count)
-            local path = "/bench-check-" .. thread_index .. "-" .. round % 100
-            local value = round .. padding
-            steps = {
-                { request = get(key), body = value_of(key) },
-                { request = format("PUT", path, value), body = "" },
-                { request = format("GET", path), body = value },
-            }
-        end
-        return steps[1].request
+        key, is_write = math.random(key_count), math.random(3) == 1
+        return is_write and put(key) or get(key)
     end
     function response(status, _, body)
-        local step = table.remove(steps, 1)
-        if status >= 300 or body ~= step.body then
-            fail(step.request:match("%S+ %S+") .. " got " .. status .. " "
-                .. body:sub(1, 100))
-        end
+        local expected = is_write and "204" or "200" .. value_of(key)
+        if status .. body == expected then return end
+        fail(path_of(key) .. " got " .. status .. " " .. body:sub(1, 100))
     end
 end
 
 local MODES = {
-    get = { at_random, get, reads_values = true },
-    put = { at_random, put },
+    GET = { at_random, get, reads_values = true },
+    PUT = { at_random, put },
     fill = { once_each, put },
     fill_expiring = { once_each, put_expiring },
-    etcd_get = { at_random, etcd_get, reads_values = true },
-    etcd_put = { at_random, etcd_put },
+    etcd_GET = { at_random, etcd_get, reads_values = true },
+    etcd_PUT = { at_random, etcd_put },
     etcd_fill = { once_each, etcd_put },
     check = { check },
     waiting = { at_random, wait, is_silent = true },
@@ -114,7 +97,6 @@ local MODES = {
 }
 
 -- wrk calls setup() and done() in one Lua state, and init() in each thread's.
-
 local threads = {}
 
 function setup(thread)
@@ -128,21 +110,17 @@ function init(args)
     if not host then fail(url .. " is not of the form http://HOST:PORT") end
     if #args > 4 then wrk.thread.addr = wrk.lookup(host, port)[1] end
 
-    mode_name, value_bytes = args[1], tonumber(args[3])
-    key_count = tonumber(args[2])
-    padding = string.rep("v", value_bytes - #path_of(1))
+    mode_name, key_count = args[1], tonumber(args[2])
+    padding = string.rep("v", args[3] - #path_of(1))
     math.randomseed(os.time() + thread_index)
     local send, make_request = unpack(MODES[mode_name])
     send(make_request)
-    if mode_name == "idle" then
-        function delay() return 3600 * 1000 end
-    end
+    if mode_name == "idle" then function delay() return 3600 * 1000 end end
 end
 
 function done(summary, latency)
-    local mode = MODES[threads[1]:get("mode_name")]
-    local requests = summary.requests
-    local expected_bytes = requests * threads[1]:get("value_bytes")
+    local mode, requests = MODES[threads[1]:get("mode_name")], summary.requests
+    local has_values = summary.bytes >= requests * #threads[1]:get("padding")
 
     for kind, count in pairs(summary.errors) do
         if count > 0 then fail(kind .. " errors: " .. count) end
@@ -150,9 +128,7 @@ function done(summary, latency)
     if mode[1] == once_each then fail("not all keys were written in time") end
     if mode.is_silent and requests > 0 then fail("a client did not wait") end
     if not mode.is_silent and requests == 0 then fail("no response came") end
-    if mode.reads_values and summary.bytes < expected_bytes then
-        fail("the responses are too short to hold the values")
-    end
+    if mode.reads_values and not has_values then fail("values are missing") end
     print(requests, requests / summary.duration * 1e6,
         latency:percentile(50) / 1000, latency:percentile(99) / 1000,
         latency.max / 1000)

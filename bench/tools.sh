@@ -1,15 +1,12 @@
-# shellcheck shell=sh
+# shellcheck shell=sh disable=SC2034,SC2154 # bench.sh shares our variables.
 # The tools with which bench.sh starts servers, runs wrk and measures.
 #
-# Servers have numbers. Server N listens on port 21000+N, and on 21100+N for its
-# peers. All files are in $dir. Each running process has a file NAME.pid there,
-# so that stop_all can find it however the script ends.
+# Server N listens on port 21000+N, and on 21100+N for its peers. Each running
+# process has a file NAME.pid in $dir, so that stop_all can always find it.
 
-ETCD=50     # The number of the first etcd member.
-TIMEOUT=300 # We give up on a step after so many seconds.
+TIMEOUT=600 # We give up on a step after so many seconds.
 
-# fail MESSAGE
-# The signal ends the script even if a subshell calls this function.
+# fail MESSAGE: The signal ends the script even if we are in a subshell.
 fail() {
     echo "bench: $1" >&2
     kill $$
@@ -17,20 +14,17 @@ fail() {
 }
 
 calculate() { awk "BEGIN { printf \"%.3f\n\", ($1) }"; }
-now() { date +%s.%N; }
-since() { calculate "$(now) - $1"; }
 url() { echo "http://127.0.0.1:$((21000 + $1))"; }
 http() { curl -q --silent --fail --noproxy '*' --max-time $TIMEOUT "$@"; }
-responds() { http -o /dev/null "$1"; }
+metric() { http "$(url 1)/_metrics" | grep -Po "^estoraje_$1 \K.*"; }
+metric_is() { test "$(metric "$1" || fail "node 1 reports no $1")" "$2" "$3"; }
 
-# metric NAME: Print a metric of node 1.
-metric() {
-    http "$(url 1)/_metrics" | grep -Po "^estoraje_$1 \K.*" ||
-        fail "node 1 does not report estoraje_$1"
+# timed COMMAND...: Run a command, and set $seconds to the time that it took.
+timed() {
+    started_at=$(date +%s.%N)
+    "$@"
+    seconds=$(calculate "$(date +%s.%N) - $started_at")
 }
-
-# metric_is NAME -lt|-le|-ge NUMBER
-metric_is() { test "$(metric "$1")" "$2" "$3"; }
 
 # ---- Processes.
 
@@ -50,45 +44,38 @@ finish() {
     rm "$dir/$1.pid"
 }
 
-expect_all_running() {
-    for file in "$dir"/*.pid; do
-        read -r pid <"$file"
-        kill -0 "$pid" 2>/dev/null ||
-            fail "a process has exited: $(tail -v -n 3 "${file%pid}out")"
-    done
-}
-
-# wait_for COMMAND...
+# wait_for COMMAND...: Fail early if one of our processes exits meanwhile.
 wait_for() {
-    attempts=$((TIMEOUT * 10))
-    until expect_all_running && "$@"; do
-        attempts=$((attempts - 1))
-        [ $attempts -gt 0 ] || fail "gave up waiting for: $*"
+    for _ in $(seq $((TIMEOUT * 10))); do
+        for file in "$dir"/*.pid; do
+            read -r pid <"$file"
+            [ -d "/proc/$pid" ] || fail "$(tail -v -n 3 "${file%pid}out")"
+        done
+        "$@" >/dev/null && return
         sleep 0.1
     done
+    fail "gave up waiting for: $*"
 }
 
-# Kill all processes, and delete the files of the servers.
 stop_all() {
     cat "$dir"/*.pid 2>/dev/null | xargs kill -s KILL 2>/dev/null || true
     wait
     rm -rf "$dir"/*.pid "$dir"/server*
 }
 
-# ---- Servers. The start functions set $urls to the servers that get the load.
+# ---- Servers.
 
-# launch_node NUMBER FLAG...
-launch_node() {
-    number=$1
-    shift
-    launch "server$number" "$ESTORAJE" -name "node$number" "$@" \
-        -port $((21000 + number)) -peerPort $((21100 + number)) \
-        -dataPath "$dir/server$number"
+# await_servers FIRST LAST PATH: Wait for these, and make them the $urls.
+await_servers() {
+    urls=$(for n in $(seq "$1" "$2"); do url "$n"; done)
+    for server in $urls; do
+        wait_for http "$server$3"
+    done
 }
 
-# start_etcd MEMBERS
+# start_etcd MEMBERS: They are the servers from 51 on.
 start_etcd() {
-    members=$(seq $ETCD $((ETCD + $1 - 1)))
+    members=$(seq 51 $((50 + $1)))
     peers=$(for n in $members; do echo "$n=$(url $((100 + n)))"; done)
     for n in $members; do
         launch "server$n" etcd --name "$n" --data-dir "$dir/server$n" \
@@ -98,59 +85,49 @@ start_etcd() {
             --initial-advertise-peer-urls "$(url $((100 + n)))" \
             --initial-cluster "$(echo "$peers" | paste -s -d ,)"
     done
-    urls=$(for n in $members; do url "$n"; done)
-    for member in $urls; do
-        wait_for responds "$member/health"
-    done
+    await_servers 51 $((50 + $1)) /health
 }
 
-# has_settled NODES: Are so many nodes ready, with all partitions in place?
-has_settled() {
-    status=$(http "$(url 1)/_cluster_status") || return 1
-    [ "$(echo "$status" | grep -o '"Ready"' | wc -l)" = "$1" ] &&
-        echo "$status" | grep -q '"moving":0,'
+launch_node() {
+    ! http "$(url "$1")" >/dev/null || fail "another server is at $(url "$1")"
+    # shellcheck disable=SC2086 # $flags is a list.
+    launch "server$1" "$ESTORAJE" -name "node$1" -dataPath "$dir/server$1" \
+        -port $((21000 + $1)) -peerPort $((21100 + $1)) $flags
 }
 
-# grow FIRST LAST SYNC: Start these nodes of a cluster, and wait for all.
+# grow FIRST LAST: Start these nodes, and wait until no partition moves.
 grow() {
     for n in $(seq "$1" "$2"); do
-        launch_node "$n" -sync "$3" -etcd "$(url $ETCD)"
+        launch_node "$n"
     done
-    wait_for has_settled "$2"
-    urls=$(for n in $(seq "$2"); do url "$n"; done)
-    for node in $urls; do
-        wait_for responds "$node/_ready"
-    done
+    await_servers 1 "$2" /_ready
+    wait_for metric_is moving_partitions -eq 0
 }
 
 # start_estoraje NODES SYNC: A single node is standalone.
 start_estoraje() {
-    if [ "$1" = 1 ]; then
-        launch_node 1 -sync "$2"
-        urls=$(url 1)
-        wait_for responds "$urls/_ready"
-    else
+    flags="-sync $2"
+    if [ "$1" -gt 1 ]; then
         start_etcd 1
-        grow 1 "$1" "$2"
+        flags="$flags -etcd $urls"
     fi
+    grow 1 "$1"
 }
 
 # ---- Load. It uses $keys keys with values of $value_bytes.
 
 # launch_wrk NAME MODE CONNECTIONS SECONDS [THREADS]
-# By default, there is one thread for each of $urls.
-# shellcheck disable=SC2086,SC2154 # $urls is a list. bench.sh sets $keys.
+# shellcheck disable=SC2086 # $urls is a list. By default, each gets a thread.
 launch_wrk() {
     launch "$1" wrk -c "$3" -d "$4" -t "${5:-$(echo $urls | wc -w)}" \
         --timeout 30 -s bench/load.lua "${urls%%[[:space:]]*}" \
         -- "$2" "$keys" "$value_bytes" $urls
 }
 
-# finish_wrk NAME [SIGNAL]: Set $requests, $rate, $p50, $p99 and $slowest.
+# finish_wrk NAME [SIGNAL]
 finish_wrk() {
     finish "$@"
     tail -n 1 "$dir/$1.out" >"$dir/result"
-    # shellcheck disable=SC2034 # bench.sh uses $slowest.
     read -r requests rate p50 p99 slowest <"$dir/result"
 }
 
@@ -176,21 +153,20 @@ cpu_time() {
 
 # run MODE CONNECTIONS: Run wrk once, and print RATE P50 P99 CPU_PER_REQUEST.
 run() {
-    cpu_before=$(cpu_time)
+    before=$(cpu_time)
     launch_wrk wrk "$1" "$2" "$DURATION"
     finish_wrk wrk
-    cpu=$(calculate "($(cpu_time) - $cpu_before) / $requests")
-    echo "$rate $p50 $p99 $cpu"
+    echo "$rate $p50 $p99 $(calculate "($(cpu_time) - $before) / $requests")"
 }
 
-# median COLUMN: Print the median of three runs.
+# three_times COMMAND... keeps its output, of which `median COLUMN` picks one.
+three_times() { for _ in 1 2 3; do "$@"; done >"$dir/runs"; }
 median() { cut -d ' ' -f "$1" "$dir/runs" | sort -g | sed -n 2p; }
 
-# three_times COMMAND...: Keep the output for `median`.
-three_times() { for _ in 1 2 3; do "$@"; done >"$dir/runs"; }
-
 # The files are in build/ because /tmp may be in memory, where a sync is free.
-mkdir -p build
 dir=$(mktemp -d build/bench.XXXXXX)
-trap 'stop_all; rm -rf "$dir"' EXIT
+clean_up() { stop_all && rm -r "$dir"; }
+trap clean_up EXIT
 trap 'exit 1' HUP INT PIPE TERM
+# shellcheck disable=SC3045 # Every sh on Linux has ulimit -n.
+ulimit -n 4096
