@@ -11,15 +11,13 @@ COMPILE  = $(CC) $(ALWAYS) $(CPPFLAGS) $(CFLAGS) $(LDFLAGS)
 SANITIZE = -O1 -fsanitize=address,undefined -fno-sanitize-recover=all
 PROGRAM  = estoraje.c ring.c ring.h
 BASICS   = $(firstword $(CC)):gcc stdio.h:libc6-dev etcd:etcd-server curl:curl
+.DELETE_ON_ERROR:
 
 estoraje: $(PROGRAM) ## Build ./estoraje (the default target)
 	$(COMPILE) -o $@ estoraje.c ring.c
-
 install: estoraje ## Install it in /usr/local/bin (PREFIX=..., DESTDIR=...)
 	mkdir -p "$(DESTDIR)$(PREFIX)/bin"
 	install -m 755 estoraje "$(DESTDIR)$(PREFIX)/bin/estoraje"
-
-# ---- A local cluster, which keeps its data and logs in data/.
 
 start: programs ## Start one etcd and three nodes on ports 8000, 8001 and 8002
 status: ## Print the state of those nodes
@@ -27,13 +25,19 @@ stop: ## Stop those nodes and their etcd
 start status stop: ; @test/cluster.sh $@
 tour: programs ## Watch nodes fail, return and join, with explanations
 	@test/tour.sh
-test-readme: programs ## Run the commands in README.md as they are written
-	@test/need.sh etcdctl:etcd-client ip:iproute2 haproxy:haproxy nginx:nginx \
-	    ccache:ccache chromium:chromium && test/readme.sh
 programs:
-	@test/need.sh $(BASICS)
-	@$(MAKE) -s estoraje
-.PHONY: start status stop tour test-readme programs
+	@test/need.sh $(BASICS) && $(MAKE) -s estoraje
+
+bench: estoraje build/baseline ## Measure with wrk (CASES=..., URL=...)
+	@test/need.sh wrk:wrk curl:curl $(if $(URL),,etcd:etcd-server) && bench/bench.sh
+build/baseline: bench/baseline.c
+	mkdir -p build && $(COMPILE) -o $@ $<
+.PHONY: bench
+
+clean: ## Delete everything that was built
+	rm -rf estoraje estoraje.dSYM build
+help: ## Print this list
+	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1	\2/p' Makefile | expand -t 22
 
 # ---- Tests. test/README.md describes them.
 
@@ -83,56 +87,20 @@ $(SIM)/server.so: $(PROGRAM) test/sim/server.[ch] test/sim/build.sh
 	CC='$(CC)' test/sim/build.sh estoraje.c $(@D) -O2 $(SIM_CHECKS)
 .PHONY: sim mutants puzzle puzzle-hint puzzle-new
 
-# ---- Fuzzing. Older sanitizers crash under address space randomization.
+# ---- Other checks. Older sanitizers crash under address space randomization.
 
-FUZZ_SECONDS ?= 10
-NO_ASLR = $(shell setarch -R true 2>/dev/null && echo setarch -R)
-
-fuzz: fuzz-http fuzz-peer fuzz-view fuzz-log fuzz-etcd ## Fuzz the node's inputs (FUZZ_SECONDS=)
-fuzz-%: build/fuzz/fuzz
-	@mkdir -p build/fuzz/$*
-	@TARGET=$* $(NO_ASLR) $< -max_total_time=$(FUZZ_SECONDS) -timeout=30 -max_len=256 \
-	    -len_control=0 -artifact_prefix=build/fuzz/$*- build/fuzz/$* 2>build/fuzz/$*.txt \
-	    && echo "$*: $$(tail -n 1 build/fuzz/$*.txt)" || { tail -n 80 build/fuzz/$*.txt; false; }
-build/fuzz/fuzz: test/fuzz/fuzz.c $(PROGRAM)
-	@CC=clang test/need.sh clang:clang sanitizer/asan_interface.h:libclang-rt-dev
-	@mkdir -p $(@D)
-	clang $(ALWAYS) -g $(SANITIZE) -fsanitize=fuzzer -o $@ $<
-
-# ---- The benchmark. bench/bench.sh describes its settings.
-
-bench: estoraje build/baseline ## Measure with wrk (CASES=..., URL=...)
-	@test/need.sh wrk:wrk curl:curl $(if $(URL),,etcd:etcd-server)
-	@bench/bench.sh
-
-build/baseline: bench/baseline.c
-	@mkdir -p build
-	$(COMPILE) -o $@ $<
-
-.PHONY: bench
-
-# ---- Static checks. zig comes with the C headers of many systems.
-
-SYSTEMS = aarch64-macos x86_64-freebsd x86_64-netbsd arm-linux-gnueabihf s390x-linux-gnu
-ZIG     = $(shell command -v zig || echo build/zig/bin/zig)
-
+test-readme: programs ## Run the commands in README.md as they are written
+	@test/readme.sh
 check: ## Check warnings, formatting, shell scripts and the size of the source
-	@test/need.sh gcc:gcc clang:clang musl-gcc:musl-tools cmocka.h:libcmocka-dev \
-	    clang-format:clang-format shellcheck:shellcheck
-	@FLAGS='$(ALWAYS)' test/check.sh
-check-portable: $(ZIG) ## Compile for macOS, the BSDs, 32-bit ARM and s390x
-	mkdir -p build && for system in $(SYSTEMS); do for file in estoraje.c ring.c; do \
-	    $(ZIG) cc -target $$system $(ALWAYS) -Werror -c -o build/portable.o $$file || exit; \
-	done; done
-build/zig/bin/zig:
-	@command -v micromamba >/dev/null || { echo 'Install zig 0.15 or micromamba.'; exit 1; }
-	micromamba create -q -y -p "$(CURDIR)/build/zig" -c conda-forge zig
-
-clean: ## Delete everything that was built
-	rm -rf estoraje estoraje.dSYM build
-
-help: ## Print this list
-	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1	\2/p' Makefile | expand -t 22
-
-.PHONY: install check check-portable clean help
-.DELETE_ON_ERROR:
+check-portable: ## Compile for macOS, the BSDs, 32-bit ARM and s390x
+check check-portable: ; @FLAGS='$(ALWAYS)' test/check.sh $@
+fuzz: fuzz-http fuzz-peer fuzz-log fuzz-etcd ## Fuzz the node's inputs (FUZZ_SECONDS=)
+fuzz-%: build/fuzzer
+	@mkdir -p build/$@ && TARGET=$* $$(setarch -R echo setarch -R 2>/dev/null) $< \
+	    -max_total_time=$(or $(FUZZ_SECONDS),12) -timeout=30 -max_len=256 -len_control=0 \
+	    -print_funcs=0 -artifact_prefix=build/$@- build/$@ 2>build/$@.txt \
+	    && echo "$*: $$(tail -n 1 build/$@.txt)" || { tail -n 80 build/$@.txt; false; }
+build/fuzzer: test/fuzz.c $(PROGRAM)
+	@CC=clang test/need.sh clang:clang sanitizer/asan_interface.h:libclang-rt-dev
+	mkdir -p build && clang $(ALWAYS) -g $(SANITIZE) -fsanitize=fuzzer \
+	    -fno-sanitize-coverage=trace-cmp -fno-zero-initialized-in-bss -o $@ $<

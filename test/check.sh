@@ -1,15 +1,34 @@
 #!/bin/sh
-# The static checks of `make check`. FLAGS holds the compiler's flags.
+# The static checks of `make check` or, with the argument "check-portable", of
+# `make check-portable`. FLAGS holds the compiler's flags.
 #
 # shellcheck disable=SC2086 # FLAGS is a list of words.
 set -eu
 mkdir -p build
 
+# zig comes with the C headers of many systems. Debian has no package for it.
+if [ "$1" = check-portable ]; then
+    PATH=$PATH:build/zig/bin
+    command -v zig >/dev/null ||
+        micromamba create -q -y -p "$PWD/build/zig" -c conda-forge zig ||
+        { echo 'Install zig 0.15 or micromamba.' && exit 1; }
+    for system in aarch64-macos x86_64-freebsd x86_64-netbsd \
+        arm-linux-gnueabihf s390x-linux-gnu; do
+        echo "Compiling for $system."
+        zig cc -target $system $FLAGS -Werror -c -o build/checked estoraje.c
+        zig cc -target $system $FLAGS -Werror -c -o build/checked ring.c
+    done
+    exit
+fi
+
+test/need.sh gcc:gcc clang:clang musl-gcc:musl-tools cmocka.h:libcmocka-dev \
+    clang-format:clang-format shellcheck:shellcheck
 for cc in gcc clang musl-gcc; do
     $cc $FLAGS -Werror -O2 -o build/checked estoraje.c ring.c
 done
-for cc in gcc clang; do
-    $cc $FLAGS -Werror -fsyntax-only test/*.c bench/*.c
+for file in test/*.c bench/*.c; do
+    clang $FLAGS -Werror -fsyntax-only "$file"
+    [ "$file" = test/fuzz.c ] || gcc $FLAGS -Werror -fsyntax-only "$file"
 done
 clang-format --dry-run -Werror ./*.[ch] test/*.[ch] test/*/*.[ch] bench/*.c
 shellcheck .ci/run test/*.sh test/*/*.sh bench/*.sh
