@@ -306,7 +306,7 @@ static void http_step(void) {
         longjmp(end_of_node, 1);
     ssize_t sent = write(client, requests.data, MIN(requests.len, piece_len));
     if (sent > 0)
-        buffer_drop(&requests, (size_t)sent);
+        buffer_consume(&requests, (size_t)sent);
     else
         fake_ms += 1000;
     if (requests.len == 0)
@@ -431,7 +431,10 @@ static struct message take_message(int slot, char key, void *body) {
     struct message m = {.type = take_type(p, slot),
                         .partition = p->id,
                         .epoch = p->chain->epoch,
-                        .version = log_last(p->copy ? p->copy : p->log)};
+                        .version =
+                            log_last(p->predecessor.state == INFLOW_COPYING
+                                         ? p->predecessor.copy
+                                         : p->log)};
 
     if (m.type == MESSAGE_HEARTBEAT) {
         m = heartbeat_from(slot);
@@ -473,7 +476,7 @@ static void peer_speak(int slot, char key) {
         struct message piece = {.type = MESSAGE_PIECE,
                                 .body_len = (uint32_t)len};
         message_encode(&bytes, piece, whole.data);
-        buffer_drop(&whole, len);
+        buffer_consume(&whole, len);
     }
     damage(bytes.data, bytes.len);
     write(peer_fds[slot], bytes.data, bytes.len);

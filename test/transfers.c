@@ -14,6 +14,11 @@
 
 static char noise[VALUE_MAX]; /* Random bytes. */
 
+__attribute__((constructor)) static void noise_create(void) {
+    for (size_t i = 0; i < sizeof noise; i++)
+        noise[i] = (char)random();
+}
+
 /* Return how many bytes a node has read, from files and from sockets. */
 static size_t bytes_read_by(const struct node *node) {
     char *path = text("/proc/%d/io", (int)node->pid);
@@ -144,10 +149,4 @@ TEST_CASE(stalled_transfers_give_way_to_others) {
     assert_int_equal(upload(port, "PUT /large", VALUE_MAX), 201);
     expect_noise(http(port, "GET /large", "", NULL), VALUE_MAX);
     assert_in_range(now_ms() - stalled_at, 0, PATIENCE_MS);
-}
-
-int main(void) {
-    for (size_t i = 0; i < sizeof noise; i++)
-        noise[i] = (char)random();
-    return tests_run_registered();
 }
