@@ -219,15 +219,6 @@ void cluster_settle(void) {
 
 /* ---- Single requests */
 
-FILE *request_begin(const struct node *node, const char *line,
-                    const char *headers, const char *body) {
-    FILE *connection = http_connect(node->port);
-    size_t len = body != NULL ? strlen(body) : 0;
-
-    assert_true(http_send(connection, line, headers, body, len));
-    return connection;
-}
-
 struct response request_end(FILE *connection) {
     struct response response = http_receive(connection, false);
 

@@ -89,9 +89,7 @@ int status_chains_with(const struct node *asked, const struct node *replica);
 
 /* ---- Single requests. A key is written with its slash, as in "/key". */
 
-/* Send a request that may take long, and later receive its response. */
-FILE *request_begin(const struct node *node, const char *line,
-                    const char *headers, const char *body);
+/* Receive the response to http_start(), and close the connection. */
 struct response request_end(FILE *connection);
 
 /* Fail the test unless the write succeeds, or the read returns `value`. */

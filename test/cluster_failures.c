@@ -115,7 +115,7 @@ TEST_CASE(chain_of_two_waits_for_its_second_replica) {
         http(c->port, "DELETE /_nodes/delete/a", "", NULL);
     assert_int_equal(refusal.status, 409);
     assert_int_equal(occurrences(refusal.body, "start a node"), 1);
-    FILE *reader = request_begin(c, "GET /key", "", NULL);
+    FILE *reader = http_start(c->port, "GET /key", "", NULL);
     assert_int_equal(http_status(c->port, "PUT /key", "refused"), 503);
     assert_int_equal(request_end(reader).status, 503);
 

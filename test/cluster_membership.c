@@ -45,7 +45,7 @@ TEST_CASE(founder_serves_no_key_until_there_are_two_copies) {
     WAIT_UNTIL(node_logged(a, "etcd is unavailable") > 0);
     etcd_start();
     WAIT_UNTIL(status_view(a) > 0);
-    FILE *reader = request_begin(a, "GET /key", "", NULL);
+    FILE *reader = http_start(a->port, "GET /key", "", NULL);
     assert_int_equal(http_status(a->port, "PUT /key", "refused"), 503);
     assert_int_equal(request_end(reader).status, 503);
     assert_int_equal(http_status(a->port, "GET /_ready", NULL), 503);
@@ -136,7 +136,7 @@ TEST_CASE(node_forwards_every_kind_of_request) {
     char *delete = text("DELETE %s", key);
 
     /* A wait of over five seconds has to be forwarded a second time. */
-    FILE *waiter = request_begin(d, text("%s?wait=25", get), "", NULL);
+    FILE *waiter = http_start(d->port, text("%s?wait=25", get), "", NULL);
     assert_false(http_has_input(waiter, 6000));
     assert_int_equal(http_status(d->port, get, NULL), 404);
     struct response created =
@@ -259,7 +259,7 @@ TEST_CASE(waiting_and_expiry_outlive_the_head) {
     } while (rank_of(b, key) >= 0);
     char *lock = key_with_rank(a, "/lock", 0);
 
-    FILE *waiter = request_begin(b, text("GET %s?wait=25", key), "", NULL);
+    FILE *waiter = http_start(b->port, text("GET %s?wait=25", key), "", NULL);
     int64_t locked_at = now_ms();
     struct response old =
         http(b->port, text("PUT %s", lock), text("TTL: %d\r\n", TTL), "mine");

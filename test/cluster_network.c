@@ -112,7 +112,7 @@ TEST_CASE(isolated_node_serves_no_old_value) {
     assert_ptr_equal(wait_for_eviction(), c);
     put(a, "/key", "new");
 
-    FILE *writer = request_begin(c, "PUT /other", "", "refused");
+    FILE *writer = http_start(c->port, "PUT /other", "", "refused");
     assert_int_equal(http_status(c->port, "GET /key", NULL), 503);
     assert_int_equal(request_end(writer).status, 503);
     assert_int_equal(http_status(c->port, "GET /_ready", NULL), 503);
@@ -141,8 +141,8 @@ static void check_broken_link(const char *statement, bool is_both_ways) {
     wait_for_eviction();
     bulk_put(a, 100, 3000);
     put(a, "/key", "new");
-    FILE *readers[] = {request_begin(b, "GET /key", "", NULL),
-                       request_begin(c, "GET /key", "", NULL)};
+    FILE *readers[] = {http_start(b->port, "GET /key", "", NULL),
+                       http_start(c->port, "GET /key", "", NULL)};
     load_stop();
 
     load_start("a", SEAMLESS);

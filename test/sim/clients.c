@@ -228,6 +228,17 @@ static void list(struct machine *m, char prefix) {
     }
 }
 
+/* Ask for a page of the server. Only a node that is starting may refuse. */
+static void inspect(struct machine *m) {
+    static const char *const requests[] = {"GET /", "GET /_health",
+                                           "GET /_metrics", "GET /_nodes/x0"};
+    const char *request = requests[random_below(4)];
+    int status = http_call(m, request, "\r\n", SECOND);
+
+    if (status != 0 && status != 200 && !strstr(response, "reading its logs"))
+        fail("%s has got %d", request, status);
+}
+
 /* A few keys get most requests. The others keep their values for long. */
 static struct operation random_operation(bool is_writer) {
     struct operation op = {.key = random_below(1 + random_below(KEYS))};
@@ -262,6 +273,8 @@ static void *client_main(void *role) {
             patience = 100 * MS + 8 * settings.network_delay;
         if (m != NULL && one_in(30))
             list(m, one_in(2) ? 'x' : 'y');
+        else if (m != NULL && one_in(100))
+            inspect(m);
         else if (m != NULL)
             perform(m, random_operation(is_writer), patience);
         sleep_for(random_time(settings.think_time));

@@ -153,10 +153,3 @@ int sim_pthread_create(pthread_t *thread, void *(*run)(void *), void *arg) {
     *thread = (pthread_t)fiber_spawn(this_machine, run, arg);
     return 0;
 }
-
-/* If a later thread of this process reuses the fiber, we wait for that too. */
-int sim_pthread_join(pthread_t thread) {
-    while (((struct fiber *)thread)->machine == this_machine)
-        sleep_for(MS);
-    return 0;
-}

@@ -33,7 +33,6 @@
 #define poll                      sim_poll
 #define pread                     sim_pread
 #define pthread_create(t, a, ...) sim_pthread_create(t, __VA_ARGS__)
-#define pthread_join(t, result)   sim_pthread_join(t)
 #define pwrite                    sim_pwrite
 #define read                      sim_read
 #define rename                    sim_rename
