@@ -62,7 +62,7 @@ build/estoraje-%: $(PROGRAM) | build/faults.so
 	$(COMPILE) $(SANITIZE) -o $@ estoraje.c ring.c
 build/faults.so: test/faults.c
 	@test/need.sh $(BASICS) cmocka.h:libcmocka-dev etcdctl:etcd-client \
-	    jq:jq $(if $(wildcard /proc/self/ns),tc:iproute2 nft:nftables)
+	    jq:jq wrk:wrk $(if $(wildcard /proc/self/ns),tc:iproute2 nft:nftables)
 	@mkdir -p build/test
 	$(COMPILE) -shared -fPIC -o $@ $< -ldl
 .PRECIOUS: build/estoraje-%

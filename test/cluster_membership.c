@@ -172,6 +172,21 @@ TEST_CASE(node_forwards_every_kind_of_request) {
         assert_int_equal(occurrences(listing, text("/%05d\n", i)), 1);
 }
 
+/* The values that d fetches for its readers share a link with the records of
+ * other partitions, and there are always more of them than the link takes. */
+TEST_CASE(forwarded_reads_do_not_starve_writes) {
+    cluster_start("abcd");
+    char *key = key_with_rank(d, "/key", -1);
+    put(a, key, repeated('v', 60000));
+
+    process_start("exec wrk -t1 -c200 -d60 http://127.0.0.1:%d%s >wrk.log",
+                  d->port, key);
+    WAIT_UNTIL(strstr(http(d->port, "GET /_metrics", "", NULL).body,
+                      "\nestoraje_clients 20") != NULL);
+    load_start("abc", BUSY);
+    load_finish();
+}
+
 /* ---- Joining and leaving */
 
 TEST_CASE(nodes_join_and_leave_unnoticed) {
