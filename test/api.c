@@ -483,6 +483,16 @@ TEST_CASE(listing_has_each_key_once_despite_writes) {
     assert_true(long_keys_count(listing.body, 'd') < LONG_KEYS);
 }
 
+/* The last partitions have no keys, so the listing ends without a last byte. */
+TEST_CASE(short_listing_over_http_1_0_ends) {
+    int port = node_run("")->port;
+
+    put(port, "key", "");
+    struct response all = http_receive(listing_start(port, "1.0"), false);
+    assert_int_equal(all.status, 200);
+    assert_string_equal(all.body, "key\n");
+}
+
 /* HTTP/1.0 has no chunks, so only a reset can show that the rest is missing. */
 TEST_CASE(listing_that_breaks_off_looks_broken) {
     struct node *node = node_run("-sync second");

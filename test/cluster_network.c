@@ -189,6 +189,20 @@ TEST_CASE(join_over_100_mbit_goes_unnoticed) {
     bulk_expect(d, 6, 8 * MIB);
 }
 
+/* Values just below 64 KiB keep the link to b full, but they must take turns
+ * with the pieces of a larger one. */
+TEST_CASE(large_value_crosses_a_link_that_small_ones_fill) {
+    network_start(PLAIN_SERVER);
+    network_limit(b, "50mbit");
+    file_write("value", repeated('v', 60000), 60000);
+    for (int i = 0; i < 40; i++)
+        process_start("exec curl -s --noproxy '*' -T value"
+                      " '%s:%d/small%d?[1-9999]' >curl.log",
+                      a->host, a->port, i);
+    WAIT_UNTIL(http_status(a->port, "HEAD /small39", NULL) == 200);
+    bulk_put(a, 10, 200000);
+}
+
 /* When a pauses, b and c have the beginning of some logs. If they took those
  * for complete, they would evict a, and then make it discard its logs. */
 TEST_CASE(half_refilled_nodes_do_not_evict_the_complete_one) {
