@@ -202,6 +202,35 @@ TEST_CASE(logs_of_an_evicted_node_need_accept_loss) {
     assert_int_equal(http_status(c->port, "GET /lost", NULL), 404);
 }
 
+/* b and c have not copied the old logs yet when a pauses. */
+TEST_CASE(accept_loss_does_not_let_empty_nodes_evict_an_old_copy) {
+    enum { LONGER_THAN_A_FAILOVER_MS = 3000 };
+
+    cluster_create();
+    b->can_have_faults = c->can_have_faults = true;
+    cluster_add("abc");
+    bulk_put(a, 100, 100);
+    kill_and_evict(a, b);
+    MUST("mkdir old && cp a/*.log old");
+    cluster_add("a");
+    cluster_kill("abc");
+    MUST("rm -r a b c && mv old a");
+    cluster_spawn("abc");
+    WAIT_UNTIL(node_logged(b, "accept-loss") > 0);
+
+    node_fault(b, "hanging-sync", true);
+    node_fault(c, "hanging-sync", true);
+    MUST("touch b/accept-loss");
+    sleep_ms(LONGER_THAN_A_FAILOVER_MS);
+    kill(a->pid, SIGSTOP);
+    sleep_ms(LONGER_THAN_A_FAILOVER_MS);
+    node_fault(b, "hanging-sync", false);
+    node_fault(c, "hanging-sync", false);
+    kill(a->pid, SIGCONT);
+    cluster_settle();
+    bulk_expect(c, 100, 100);
+}
+
 /* One file on one node is enough, but it covers only one loss. */
 TEST_CASE(accept_loss_works_before_and_after_the_start) {
     cluster_start("abc");
