@@ -378,7 +378,7 @@ on "b c" 'kill -9 $(cat /var/lib/estoraje.pid)'
 on a 'systemctl start estoraje'
 eventually status_has a '"view"'
 destroy_and_rebuild_etcd "b c"
-on b 'mkdir /var/lib/estoraje; cp ../a/var/estoraje/*.log /var/lib/estoraje'
+on "b c" 'mkdir /var/lib/estoraje; cp ../a/var/estoraje/*.log /var/lib/estoraje'
 start_node "b c"
 on a "$(block "Repairing nodes")"
 expect_all_keys "a b c"
