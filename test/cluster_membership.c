@@ -4,9 +4,15 @@
  */
 #include "cluster.h"
 
+/* During an election, etcd may fail a request. The node then answers 504, and
+ * asks the operator to retry. */
 static int decommission(const struct node *asked, const char *name) {
-    return http_status(asked->port, text("DELETE /_nodes/delete/%s", name),
-                       NULL);
+    char *line = text("DELETE /_nodes/delete/%s", name);
+    int status = http_status(asked->port, line, NULL);
+
+    if (status == 504 && etcd_count > 1)
+        WAIT_UNTIL((status = http_status(asked->port, line, NULL)) != 504);
+    return status;
 }
 
 static char *replicas_of(const struct node *asked, const char *key) {
