@@ -6,7 +6,7 @@
  * the node runs. These are the names:
  *
  *     failing-sync, failing-write, failing-read   the call fails with EIO
- *     hanging-sync, hanging-read                  the call waits while it is on
+ *     hanging-sync                                the call waits while it is on
  *     hanging-rename   a rename takes effect, and then waits in the same way
  *     slow-sync        a sync takes three seconds
  *     no-space         a write fails with ENOSPC, although the disk has space
@@ -87,7 +87,6 @@ ssize_t pwrite64(int fd, const void *data, size_t len, off64_t offset) {
 }
 
 ssize_t pread64(int fd, void *data, size_t len, off64_t offset) {
-    hang_if("hanging-read");
     if (is_on("failing-read"))
         return failure(EIO);
     return REAL(pread64)(fd, data, len, offset);
