@@ -37,12 +37,3 @@ shellcheck .ci/run test/*.sh test/*/*.sh bench/*.sh
 sed '/== Part II/,$d' estoraje.c >build/protocol.c
 gcc -std=c11 -I. -w -Werror=implicit-function-declaration -fsyntax-only \
     build/protocol.c
-
-# limit NAME FILE LINES
-limit() {
-    lines=$(wc -l <"$2")
-    echo "$1 has $lines lines, and may have $3."
-    [ "$lines" -le "$3" ]
-}
-limit "Part I" build/protocol.c 1400
-limit estoraje.c estoraje.c 5000

@@ -124,6 +124,25 @@ struct node *node_named(char name) {
     return nodes[name - 'a'];
 }
 
+void node_limit_disk(struct node *node, int megabytes) {
+    const char *name = node->name;
+
+    MUST("mkdir %s", name);
+    if (shell("unshare -rm mount -t tmpfs none %s 2>mount.log", name) != 0)
+        test_skip("this system does not allow `unshare -rm mount`");
+    node->prefix = text("%s unshare -rm sh -c 'mount -t tmpfs -o size=%dm"
+                        " none %s && exec \"$@\"' sh",
+                        node->prefix, megabytes, name);
+}
+
+size_t node_peak_memory_bytes(const struct node *node) {
+    char *status = file_read(text("/proc/%d/status", (int)node->pid), NULL);
+    char *peak = strstr(status, "VmHWM:");
+
+    assert_non_null(peak);
+    return strtoul(peak + strlen("VmHWM:"), NULL, 10) * 1024;
+}
+
 /* Return the names of the nodes that are running. */
 static char *running_names(void) {
     char *names = text("%s", "");
@@ -189,6 +208,30 @@ int status_chains_with(const struct node *asked, const struct node *replica) {
 
     EXPECT(chains != NULL, "node %s has no status", asked->name);
     return occurrences(chains, text("\"%s\"", replica->name));
+}
+
+char *replicas_of(const struct node *asked, const char *key) {
+    return http(asked->port, text("GET /_nodes%s", key), "", NULL).body;
+}
+
+int rank_of(const struct node *node, const char *key) {
+    char *replicas = replicas_of(node, key);
+    char *own = strstr(replicas, text(":%d\"", node->port));
+
+    if (own == NULL)
+        return -1;
+    *own = '\0';
+    return occurrences(replicas, ",");
+}
+
+char *key_with_rank(const struct node *node, const char *prefix, int rank) {
+    for (int i = 0; i < 1000; i++) {
+        char *key = text("%s%d", prefix, i);
+        if (rank_of(node, key) == rank)
+            return key;
+    }
+    fail_msg("no key has node %s at rank %d", node->name, rank);
+    return NULL;
 }
 
 static bool cluster_is_settled(void) {
@@ -266,6 +309,22 @@ void bulk_put(const struct node *node, int count, size_t len) {
 
 void bulk_expect(const struct node *node, int count, size_t len) {
     bulk_apply(expect_read, node, count, len);
+}
+
+int flood(const struct node *node, const char *path, int writers, int count) {
+    const char *host = node->host != NULL ? node->host : "127.0.0.1";
+
+    MUST("head -c %zu /dev/zero >value", MIB);
+    shell("curl -s --noproxy '*' --parallel --parallel-immediate"
+          " --parallel-max %d -H Expect: -T value -w '(%%{http_code})\\n'"
+          " '%s:%d%s[1-%d]' >flood.out 2>curl.log",
+          writers, host, node->port, path, count);
+    char *output = file_read("flood.out", NULL);
+    int stored = occurrences(output, "(201)") + occurrences(output, "(204)");
+    int refused = occurrences(output, "(507)");
+
+    EXPECT(stored + refused == count, "the flood got:\n%s", output);
+    return stored;
 }
 
 /* ---- Load */

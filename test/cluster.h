@@ -64,6 +64,13 @@ extern struct node *a, *b, *c, *d, *e;
 
 struct node *node_named(char name);
 
+/* Give a node that has not started yet a disk of this size. The disk is empty
+ * at each start. The test is skipped if the system does not allow that. */
+void node_limit_disk(struct node *node, int megabytes);
+
+/* Return the most memory that a node's process has ever used. */
+size_t node_peak_memory_bytes(const struct node *node);
+
 /* Start etcd, and set up the nodes without starting them. */
 void cluster_create(void);
 
@@ -87,6 +94,15 @@ bool status_has(const struct node *asked, const char *part);
 long status_view(const struct node *asked);
 int status_chains_with(const struct node *asked, const struct node *replica);
 
+/* Return what a node answers to /_nodes/KEY. */
+char *replicas_of(const struct node *asked, const char *key);
+
+/* Return the position of a node in a key's chain, or -1 if it is not in it. */
+int rank_of(const struct node *node, const char *key);
+
+/* Return a key that begins with `prefix`, and for which rank_of() is `rank`. */
+char *key_with_rank(const struct node *node, const char *prefix, int rank);
+
 /* ---- Single requests. A key is written with its slash, as in "/key". */
 
 /* Receive the response to http_start(), and close the connection. */
@@ -99,6 +115,11 @@ void expect_read(const struct node *node, const char *key, const char *value);
 /* Write or check `count` keys whose values all differ and have `len` bytes. */
 void bulk_put(const struct node *node, int count, size_t len);
 void bulk_expect(const struct node *node, int count, size_t len);
+
+/* Have several writers send `count` values of 1 MiB to a node. The target of
+ * each is `path` followed by a number. Return how many were stored. The test
+ * fails unless all others got 507. */
+int flood(const struct node *node, const char *path, int writers, int count);
 
 /* ---- Load. A few threads write and read keys of their own through the named
  * nodes. Whatever else happens, it is a failure if they see an old value, miss

@@ -72,12 +72,9 @@ static int long_key_request(const char *method, int number, const char *body) {
 
 /* Start etcd, and arrange for c to have a disk of 16 MiB. */
 static void cluster_create_with_small_disk(void) {
-    if (shell("mkdir c && unshare -rm mount -t tmpfs none c 2>mount.log") != 0)
-        test_skip("this system does not allow `unshare -rm mount`");
     cluster_create();
     a->flags = b->flags = c->flags = text("%s -sync second", a->flags);
-    c->prefix = "unshare -rm sh -c"
-                " 'mount -t tmpfs -o size=16m none c && exec \"$@\"' sh";
+    node_limit_disk(c, 16);
 }
 
 /* If the node went on copying until a write failed, it would have to exit. So
@@ -136,15 +133,6 @@ static void transfers_run(const char *rest) {
         assert_int_equal(process_wait(pids[i]), 0);
 }
 
-/* Return the most memory that a node has ever used. */
-static size_t peak_memory_bytes(const struct node *node) {
-    char *status = file_read(text("/proc/%d/status", (int)node->pid), NULL);
-    char *peak = strstr(status, "VmHWM:");
-
-    assert_non_null(peak);
-    return strtoul(peak + strlen("VmHWM:"), NULL, 10) * 1024;
-}
-
 TEST_CASE(thirty_clients_transfer_the_largest_values) {
     MUST("head -c %zu /dev/urandom >value", VALUE_LEN);
     cluster_create();
@@ -158,6 +146,6 @@ TEST_CASE(thirty_clients_transfer_the_largest_values) {
     assert_int_equal(status_view(a), view);
     load_finish();
     for (const char *name = "abc"; *name != '\0'; name++)
-        assert_in_range(peak_memory_bytes(node_named(*name)), 0,
+        assert_in_range(node_peak_memory_bytes(node_named(*name)), 0,
                         TRANSFERS * VALUE_LEN * 3 / 4);
 }

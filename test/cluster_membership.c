@@ -15,33 +15,6 @@ static int decommission(const struct node *asked, const char *name) {
     return status;
 }
 
-static char *replicas_of(const struct node *asked, const char *key) {
-    return http(asked->port, text("GET /_nodes%s", key), "", NULL).body;
-}
-
-/* Return the position of a node in a key's chain, or -1 if it is not in it. */
-static int rank_of(const struct node *node, const char *key) {
-    char *replicas = replicas_of(node, key);
-    char *own = strstr(replicas, text("\"127.0.0.1:%d\"", node->port));
-
-    if (own == NULL)
-        return -1;
-    *own = '\0';
-    return occurrences(replicas, ",");
-}
-
-/* Return a key for which rank_of() is `rank`. */
-static char *key_with_rank(const struct node *node, const char *prefix,
-                           int rank) {
-    for (int i = 0; i < 1000; i++) {
-        char *key = text("%s%d", prefix, i);
-        if (rank_of(node, key) == rank)
-            return key;
-    }
-    fail_msg("no key has node %s at rank %d", node->name, rank);
-    return NULL;
-}
-
 /* ---- Founding */
 
 TEST_CASE(founder_serves_no_key_until_there_are_two_copies) {
@@ -220,6 +193,31 @@ TEST_CASE(dead_node_is_decommissioned) {
     assert_int_equal(decommission(b, "a"), 202);
     cluster_settle();
     load_finish();
+}
+
+/* When c wakes up, it reads the request while its view still has d. In the next
+ * view that c sees, e has the slot of d. */
+TEST_CASE(late_decommission_spares_the_next_node_in_the_slot) {
+    cluster_start("abcd");
+    node_kill(d);
+    WAIT_UNTIL(status_chains_with(c, d) == 0);
+
+    /* No newer view may reach c before the request. So the old links have to
+     * close, and the new ones have to queue behind a few strangers. */
+    kill(c->pid, SIGSTOP);
+    for (int i = 0; i < 3; i++)
+        assert_non_null(http_connect(c->peer_port));
+    WAIT_UNTIL(node_logged(a, "c is down") && node_logged(b, "c is down"));
+    FILE *late = http_start(c->port, "DELETE /_nodes/delete/d", "", NULL);
+    assert_int_equal(decommission(a, "d"), 202);
+    WAIT_UNTIL(node_logged(a, "d has been decommissioned"));
+    node_spawn(e);
+    WAIT_UNTIL(status_view(e) > 0);
+
+    kill(c->pid, SIGCONT);
+    assert_int_equal(request_end(late).status, 404);
+    cluster_settle();
+    assert_int_equal(node_logged(a, "e is leaving"), 0);
 }
 
 /* The second process has another address and an empty directory. */

@@ -61,8 +61,8 @@ static void network_repair(void) {
         " add chain ip router input { type filter hook input priority 0; }'");
 }
 
-/* Start a, b and c, and prepare a machine for d. All run with `prefix`. */
-static void network_start(const char *prefix) {
+/* Start etcd, and prepare machines for a to d, which will run with `prefix`. */
+static void network_create(const char *prefix) {
     namespace_require();
     MUST("ip link set lo up && ip address replace " ROUTER " dev lo &&"
          " echo 1 >/proc/sys/net/ipv4/ip_forward");
@@ -70,6 +70,11 @@ static void network_start(const char *prefix) {
     cluster_create();
     for (const char *name = "abcd"; *name != '\0'; name++)
         machine_create(node_named(*name), prefix);
+}
+
+/* Call network_create(), and start a, b and c. */
+static void network_start(const char *prefix) {
+    network_create(prefix);
     cluster_add("abc");
 }
 
@@ -201,6 +206,53 @@ TEST_CASE(large_value_crosses_a_link_that_small_ones_fill) {
                       a->host, a->port, i);
     WAIT_UNTIL(http_status(a->port, "HEAD /small39", NULL) == 200);
     bulk_put(a, 10, 200000);
+}
+
+/* The room that c reports says nothing of the records that are still on their
+ * way to c. If the heads spent that room again, c would run out and exit. */
+TEST_CASE(small_disk_behind_a_slow_link_is_not_overrun) {
+    enum { DISK_MIB = 32, VALUES = 64 };
+
+    network_create("");
+    node_limit_disk(c, DISK_MIB);
+    cluster_add("abc");
+    put(a, "/key", "value");
+    long view = status_view(a);
+
+    network_limit(c, "100mbit");
+    assert_in_range(flood(a, "/flood", VALUES, VALUES), 1, DISK_MIB);
+    expect_read(c, "/key", "value");
+    assert_int_equal(status_view(a), view);
+}
+
+/* One write ends all the waits, and the results need five seconds to reach d.
+ * If the heartbeats queued behind them, the chains of d would stop serving. */
+TEST_CASE(herd_of_waiting_reads_does_not_starve_the_leases) {
+    FILE *waiters[500];
+    char *value = repeated('v', 60000);
+
+    network_start(PLAIN_SERVER);
+    cluster_add("d");
+    char *key = key_with_rank(d, "/key", -1);
+    load_start("abc", SEAMLESS);
+    long view = status_view(a);
+
+    network_limit(d, "50mbit");
+    for (size_t i = 0; i < COUNT(waiters); i++)
+        waiters[i] = http_start(d->port, text("GET %s?wait=25", key), "", NULL);
+
+    /* This read takes the same way as the waiting ones, and follows them. */
+    http_expect(d->port, text("GET %s", key), "", NULL, 404);
+    put(a, key, value);
+    for (size_t i = 0; i < COUNT(waiters); i++) {
+        struct response response = request_end(waiters[i]);
+
+        assert_int_equal(response.status, 200);
+        assert_true(strcmp(response.body, value) == 0);
+        response_free(response);
+    }
+    assert_int_equal(status_view(a), view);
+    load_finish();
 }
 
 /* When a pauses, b and c have the beginning of some logs. If they took those

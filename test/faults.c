@@ -9,6 +9,9 @@
  *     hanging-sync                                the call waits while it is on
  *     hanging-rename   a rename takes effect, and then waits in the same way
  *     slow-sync        a sync takes three seconds
+ *     slow-disk        a sync takes as long as a disk of 20 MB/s needs for all
+ *                      that the process has written, to whichever file
+ *     slow-read        a read takes 10 ms, as if nothing were cached
  *     no-space         a write fails with ENOSPC, although the disk has space
  *     fast-clock       the monotonic clock runs 30 times as fast
  *     future-clock     the time of day is an hour later
@@ -23,14 +26,19 @@
 #include <fcntl.h>
 #include <limits.h>
 #include <poll.h>
+#include <pthread.h>
+#include <stdatomic.h>
 #include <stdbool.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <sys/param.h>
 #include <time.h>
 #include <unistd.h>
 
 #define SLOW_SECONDS 3
+#define BYTES_PER_US 20
+#define SLOW_READ_US 10000
 #define CLOCK_SPEED  30
 #define HOUR_SECONDS 3600
 #define SECOND_NS    1000000000
@@ -66,7 +74,33 @@ static int failure(int error) {
     return -1;
 }
 
+/* The bytes that slow-disk has taken since the latest sync began. */
+static _Atomic int64_t unsynced_bytes;
+
+/* Queue all unsynced bytes behind those of earlier syncs, and wait until
+ * slow-disk has written the whole queue. */
+static void slow_disk_flush(void) {
+    static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
+    static int64_t busy_until_us;
+    struct timespec now;
+
+    clock_gettime(CLOCK_MONOTONIC, &now);
+    int64_t now_us = (int64_t)now.tv_sec * 1000000 + now.tv_nsec / 1000;
+
+    pthread_mutex_lock(&lock);
+    int64_t bytes = atomic_exchange(&unsynced_bytes, 0);
+    busy_until_us = MAX(busy_until_us, now_us) + bytes / BYTES_PER_US;
+    int64_t wait_us = busy_until_us - now_us;
+    pthread_mutex_unlock(&lock);
+    usleep((useconds_t)wait_us);
+}
+
 int fsync(int fd) {
+    /* The real disk is left out, because other tests may keep it busy. */
+    if (is_on("slow-disk")) {
+        slow_disk_flush();
+        return 0;
+    }
     if (is_on("slow-sync"))
         sleep(SLOW_SECONDS);
     hang_if("hanging-sync");
@@ -83,12 +117,16 @@ ssize_t pwrite64(int fd, const void *data, size_t len, off64_t offset) {
         return failure(EIO);
     if (is_on("no-space"))
         return failure(ENOSPC);
+    if (is_on("slow-disk"))
+        unsynced_bytes += (int64_t)len;
     return REAL(pwrite64)(fd, data, len, offset);
 }
 
 ssize_t pread64(int fd, void *data, size_t len, off64_t offset) {
     if (is_on("failing-read"))
         return failure(EIO);
+    if (is_on("slow-read"))
+        usleep(SLOW_READ_US);
     return REAL(pread64)(fd, data, len, offset);
 }
 

@@ -219,7 +219,7 @@ void node_spawn(struct node *node) {
     }
     node->pid = process_start("exec >%s 2>&1; exec %s %s \"$ESTORAJE\" -name %s"
                               " -port %d -peerPort %d -dataPath %s %s",
-                              log, node->prefix, preload, name, node->port,
+                              log, preload, node->prefix, name, node->port,
                               node->peer_port, name, node->flags);
 }
 

@@ -1,0 +1,221 @@
+/*
+ * cluster_overload.c - More work arrives than a healthy disk can do.
+ *
+ * An overloaded cluster must get slower, and stay whole. These tests give a
+ * node the fault slow-disk, which writes 20 MB/s. A node that lets more than
+ * 40 MB pile up for that disk has a sync of over two seconds, takes the disk
+ * for broken, and retires. cluster_network.c overloads the links instead.
+ */
+#include "cluster.h"
+
+#include <sys/socket.h>
+
+/* ---- Large logs */
+
+/* So many values of this length take slow-disk over three seconds. */
+#define LARGE_VALUES 30
+#define LARGE_LEN    (2 * MIB + MIB / 4)
+
+/* These keys exist, and belong to one partition. */
+struct neighbors {
+    const char *log; /* The path of the partition's log, without ".log". */
+    char *keys[LARGE_VALUES + 2];
+};
+
+/* Write many tiny values through a, and pick keys from its largest log. */
+static struct neighbors neighbors_create(void) {
+    struct neighbors neighbors;
+    int count = (int)(COUNT(neighbors.keys) + 1) * PARTITIONS;
+
+    http_expect_many(a->port, "PUT /key", "-", count, 201);
+    MUST("log=$(ls -S a/*.log | head -n 1) && echo ${log%%.log} >found &&"
+         " grep -ao 'key[0-9]*-' $log >>found");
+    neighbors.log = strtok(file_read("found", NULL), "\n");
+    for (size_t i = 0; i < COUNT(neighbors.keys); i++)
+        neighbors.keys[i] = text("/%s", strtok(NULL, "-\n"));
+    return neighbors;
+}
+
+/* Call put() or expect_read() on a node for the first LARGE_VALUES keys. */
+static void
+neighbors_apply(void (*apply)(const struct node *, const char *, const char *),
+                const struct node *node, const struct neighbors *neighbors) {
+    char *value = repeated('v', LARGE_LEN);
+
+    for (int i = 0; i < LARGE_VALUES; i++) {
+        value[0] = (char)('A' + i);
+        apply(node, neighbors->keys[i], value);
+    }
+    free(value);
+}
+
+/* If c synced a copy only when it is complete, that sync would hold up those of
+ * its other chains. c would retire, drop the copy, and begin again for ever. */
+TEST_CASE(node_with_a_slow_disk_copies_a_large_log) {
+    cluster_create();
+    a->prefix = b->prefix = c->prefix = PLAIN_SERVER;
+    a->flags = b->flags = text("%s -sync second", a->flags);
+    cluster_add("ab");
+    struct neighbors neighbors = neighbors_create();
+    neighbors_apply(put, a, &neighbors);
+
+    load_start("ab", BUSY);
+    c->can_have_faults = true;
+    node_fault(c, "slow-disk", true);
+    cluster_add("c");
+    load_finish();
+    assert_int_equal(node_logged(c, "too slow"), 0);
+    neighbors_apply(expect_read, c, &neighbors);
+}
+
+/* The key is deleted after compaction has copied its value. If compaction then
+ * dropped the tombstone like any other, the value would come back. */
+TEST_CASE(key_that_is_deleted_during_a_slow_compaction_stays_deleted) {
+    a = node_new("a");
+    a->prefix = PLAIN_SERVER;
+    a->can_have_faults = true;
+    node_start(a);
+    struct neighbors neighbors = neighbors_create();
+    const char *deleted = neighbors.keys[LARGE_VALUES];
+    const char *busy = neighbors.keys[LARGE_VALUES + 1];
+    const char *draft = text("%s.copy", neighbors.log);
+
+    /* Only the last of these writes makes half of the log garbage. */
+    put(a, deleted, "old-value");
+    neighbors_apply(put, a, &neighbors);
+    for (int i = 0; i < 5; i++)
+        put(a, busy, repeated('v', 16 * MIB));
+    node_fault(a, "slow-disk", true);
+    put(a, busy, "1");
+
+    WAIT_UNTIL(shell("grep -qs old-value %s", draft) == 0);
+    http_expect(a->port, text("DELETE %s", deleted), "", NULL, 204);
+
+    /* The last records of a log are always kept, so others must follow. */
+    WAIT_UNTIL((put(a, busy, "2"), access(draft, F_OK) != 0));
+    MUST("test $(wc -c <%s.log) -lt %zu", neighbors.log, 80 * MIB);
+    assert_int_equal(node_logged(a, "too slow"), 0);
+
+    node_restart(a);
+    http_expect(a->port, text("GET %s", deleted), "", NULL, 404);
+    neighbors_apply(expect_read, a, &neighbors);
+}
+
+/* ---- Floods. Only the disk of c is slow, so the others must wait for c. */
+
+/* The view in which the overload has begun. */
+static long first_view;
+
+/* Start a, b and c with these flags, and a light load. Then give c a fault. */
+static void overload_start(const char *flags, enum tolerance tolerance,
+                           const char *fault) {
+    for (const char *name = "abc"; *name != '\0'; name++) {
+        struct node *node = node_named(*name);
+
+        node->prefix = text("%s " PLAIN_SERVER, node->prefix);
+        node->flags = text("%s %s", node->flags, flags);
+    }
+    c->can_have_faults = true;
+    cluster_add("abc");
+    load_start("ab", tolerance);
+    first_view = status_view(a);
+    node_fault(c, fault, true);
+}
+
+/* Expect that the light load has been served, and that no chain has changed. */
+static void overload_finish(void) {
+    load_finish();
+    assert_int_equal(status_view(a), first_view);
+}
+
+static void check_flood_of_new_keys(const char *flags) {
+    enum { WRITERS = 64, VALUES = 100, DISK_MS = 5000, SLOW_SYNC_MS = 2000 };
+
+    cluster_create();
+    overload_start(flags, BUSY, "slow-disk");
+    int64_t began_at = now_ms();
+    assert_int_equal(flood(a, "/flood", WRITERS, VALUES), VALUES);
+
+    /* A flood that ends too soon has left a slow sync behind. */
+    assert_true(now_ms() - began_at > DISK_MS - SLOW_SYNC_MS);
+    overload_finish();
+}
+
+TEST_CASE(flood_of_writes_is_slowed_down) {
+    check_flood_of_new_keys("-sync always");
+}
+
+TEST_CASE(flood_of_writes_is_slowed_down_with_sync_second) {
+    check_flood_of_new_keys("-sync second");
+}
+
+/* If compaction copied all that is written while it runs, its draft would fill
+ * the disk, although only one value is live. */
+TEST_CASE(hot_key_does_not_fill_a_small_disk) {
+    enum { DISK_MIB = 48, WRITERS = 8 };
+    int stored = 0;
+
+    cluster_create();
+    node_limit_disk(c, DISK_MIB);
+    overload_start("", FULL_DISK, "slow-disk");
+
+    /* The disk takes more than its size only if compactions finish. */
+    WAIT_UNTIL((stored += flood(a, "/hot?", WRITERS, 64)) > DISK_MIB);
+    overload_finish();
+}
+
+/* Send a write on each of a few connections, and reset them all before most of
+ * them have their response. */
+static void writes_abandon(const struct node *node, const char *key,
+                           const char *value) {
+    enum { TIME_TO_READ_MS = 100 };
+    struct linger reset = {.l_onoff = 1};
+    FILE *writers[16];
+
+    for (size_t i = 0; i < COUNT(writers); i++)
+        writers[i] = http_start(node->port, text("PUT %s", key), "", value);
+    sleep_ms(TIME_TO_READ_MS);
+    for (size_t i = 0; i < COUNT(writers); i++) {
+        int fd = fileno(writers[i]);
+
+        setsockopt(fd, SOL_SOCKET, SO_LINGER, &reset, sizeof reset);
+        fclose(writers[i]);
+    }
+}
+
+/* A client that has gone no longer waits for its turn, so its write must not
+ * make room for the next one. Node a forwards these writes, and b is the head.
+ * Each of the two gets 256 MiB. */
+TEST_CASE(flood_from_clients_that_reset_does_not_pile_up) {
+    char *value = repeated('v', MIB);
+
+    cluster_create();
+    overload_start("", BUSY, "slow-disk");
+    char *key = key_with_rank(b, "/key", 0);
+    for (int round = 0; round < 16; round++) {
+        writes_abandon(a, key, value);
+        writes_abandon(b, key, value);
+    }
+    overload_finish();
+    for (const char *name = "abc"; *name != '\0'; name++)
+        assert_in_range(node_peak_memory_bytes(node_named(*name)), 0,
+                        128 * MIB);
+}
+
+/* These reads keep the event loop of c busy for three seconds. If it did them
+ * all in one iteration, it would send no heartbeats, and be evicted. */
+TEST_CASE(cold_reads_do_not_hold_up_the_heartbeats) {
+    FILE *readers[300];
+
+    cluster_create();
+    overload_start("", BUSY, "slow-read");
+    put(a, "/key", "value");
+    for (size_t i = 0; i < COUNT(readers); i++)
+        readers[i] = http_connect(c->port);
+    for (size_t i = 0; i < COUNT(readers); i++)
+        assert_true(http_send(readers[i], "GET /key", "", NULL, 0));
+    for (size_t i = 0; i < COUNT(readers); i++)
+        assert_string_equal(request_end(readers[i]).body, "value");
+    node_fault(c, "slow-read", false);
+    overload_finish();
+}
