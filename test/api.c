@@ -155,6 +155,16 @@ TEST_CASE(content_type_is_stored) {
           {"GET /key", "", 200, "4", no_type});
 }
 
+/* Readers would get the encoded bytes, and no header that says so. */
+TEST_CASE(encoded_values_are_refused) {
+    const char *gzip = "Content-Encoding: gzip\r\n";
+
+    STEPS({"PUT /key", "", 201, "1"},
+          {"PUT /key", gzip, 415, "2"},
+          {"POST /key", "content-encoding: br\r\n", 415, "3"},
+          {"GET /key", gzip, 200, "1"});
+}
+
 TEST_CASE(web_pages_may_read_but_not_write) {
     const char *origin = "Origin: https://example.com\r\n";
 
@@ -178,7 +188,8 @@ TEST_CASE(reads_check_their_preconditions) {
           {"GET /key", IF_MATCH("*"), 200, "1"},
           {"GET /key", IF_MATCH("\"x\", ETAG"), 200, "1"},
           {"GET /key", IF_MATCH("ETAG") IF_MATCH("\"x\""), 200, "1"},
-          {"GET /key", IF_MATCH("W/ETAG"), 412},
+          {"GET /key", IF_MATCH("W/ETAG"), 200, "1"},
+          {"GET /key", IF_MATCH("W/\"x\""), 412},
           {"GET /key", IF_MATCH("\"x\"") IF_NONE_MATCH("*"), 412});
 }
 
@@ -195,6 +206,8 @@ TEST_CASE(writes_check_their_preconditions) {
           {"PUT /key", IF_MATCH("*"), 204, "7"},
           {"PUT /key", IF_NONE_MATCH("\"x\""), 204, "8"},
           {"PUT /key", IF_MATCH("ETAG"), 204, "9"},
+          {"PUT /key", IF_NONE_MATCH("W/ETAG"), 412, "9"},
+          {"PUT /key", IF_MATCH("W/ETAG"), 204, "9"},
           {"DELETE /key", IF_MATCH("ETAG"), 204},
           {"DELETE /key", IF_MATCH("ETAG"), 412},
           {"PUT /key", IF_MATCH("ETAG"), 412, "10"},
@@ -516,7 +529,16 @@ TEST_CASE(metrics_have_the_format_of_prometheus) {
     char *page = http_expect(port, "GET /_metrics", "", NULL, 200).body;
 
     file_write("metrics.log", page, strlen(page));
-    assert_int_equal(shell("grep -Ev '^(# HELP .*|# TYPE [a-z0-9_]+ (counter|"
-                           "gauge)|estoraje_[a-z0-9_]+ [0-9]+)$' metrics.log"),
-                     1);
+    assert_int_equal(
+        shell("grep -Ev '^(# HELP .*|# TYPE [a-z0-9_]+ (counter|gauge|summary)|"
+              "estoraje_[a-z0-9_]+ [0-9.]+)$' metrics.log"),
+        1);
+
+    /* Each sample has a HELP. A summary has one for its sum and its count. */
+    assert_int_equal(
+        shell(
+            "sed -E '/^#/d; s/(_sum|_count)? .*//' metrics.log | uniq >names &&"
+            " grep '^# HELP [^ ]* .' metrics.log | cut -d ' ' -f 3 | diff - "
+            "names"),
+        0);
 }

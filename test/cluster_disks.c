@@ -116,6 +116,32 @@ TEST_CASE(deletes_free_the_full_disk_of_one_node) {
     load_finish();
 }
 
+/* The write enters at a, and its head is b, but the full disk is that of c. */
+TEST_CASE(full_disk_is_named_until_it_has_space) {
+    cluster_create_with_small_disk();
+    cluster_add("abc");
+    char *line = text("PUT %s", key_with_rank(b, "/key", 0));
+    char *other_file = text("/proc/%d/cwd/other", (int)c->pid);
+
+    MUST("head -c %zu /dev/zero >%s", 14 * MIB, other_file);
+    WAIT_UNTIL(node_metric(a, "nodes_full") == 1);
+    WAIT_UNTIL(node_metric(b, "nodes_full") == 1);
+    WAIT_UNTIL(node_metric(c, "disk_full") == 1);
+    assert_true(node_metric(a, "disk_full") == 0);
+    for (const char *name = "abc"; *name != '\0'; name++) {
+        int port = node_named(*name)->port;
+        char *reason = http_expect(port, line, "", "value", 507).body;
+
+        assert_non_null(strstr(reason, "node c is full"));
+    }
+
+    assert_int_equal(unlink(other_file), 0);
+    WAIT_UNTIL(http_status(a->port, line, "value") == 201);
+    WAIT_UNTIL(node_metric(a, "nodes_full") == 0);
+    assert_int_equal(node_logged(a, "node c is full"), 1);
+    assert_int_equal(node_logged(a, "node c no longer causes 507"), 1);
+}
+
 /* ---- Large values */
 
 #define TRANSFERS 30

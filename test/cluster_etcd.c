@@ -147,6 +147,20 @@ TEST_CASE(key_in_the_url_names_the_cluster) {
                         "estoraje/view\n\nsecond/view\n\n");
 }
 
+/* The fifth byte of a view is the number of its format. */
+TEST_CASE(view_in_another_format_is_refused_as_such) {
+    cluster_create();
+    node_spawn(a);
+    WAIT_UNTIL(status_view(a) > 0);
+    node_kill(a);
+    MUST("printf '\\177' | dd of=a/view bs=1 seek=4 conv=notrunc 2>dd.log");
+    etcdctl(CURE);
+
+    node_spawn(b);
+    assert_int_equal(node_wait(b), 1);
+    assert_int_equal(node_logged(b, "is in data format 127"), 1);
+}
+
 TEST_CASE(etcd_without_its_gateway_is_explained) {
     cluster_create();
     etcd_kill();

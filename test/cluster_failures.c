@@ -101,20 +101,31 @@ TEST_CASE(any_two_nodes_resume_after_all_are_killed) {
     }
 }
 
+/* Wait until a node reports so many nodes and partitions that are in trouble. */
+static void expect_metrics(const struct node *node, int down, int degraded,
+                           int unavailable) {
+    WAIT_UNTIL(node_metric(node, "nodes_down") == down);
+    WAIT_UNTIL(node_metric(node, "degraded_partitions") == degraded);
+    WAIT_UNTIL(node_metric(node, "unavailable_partitions") == unavailable);
+}
+
 TEST_CASE(chain_of_two_waits_for_its_second_replica) {
     cluster_start("abc");
     load_start("c", OUTAGE);
+    expect_metrics(c, 0, 0, 0);
     kill_and_evict(b, c);
     load_progress();
+    expect_metrics(c, 1, PARTITIONS, 0);
 
     etcd_kill_leader();
     node_kill(a);
-    WAIT_UNTIL(node_logged(c, "start a node named a") > 0);
+    WAIT_UNTIL(node_logged(c, "start an empty node named a") > 0);
+    expect_metrics(c, 2, PARTITIONS, PARTITIONS);
     WAIT_UNTIL(http_status(c->port, "GET /_ready", NULL) == 503);
     struct response refusal =
         http(c->port, "DELETE /_nodes/delete/a", "", NULL);
     assert_int_equal(refusal.status, 409);
-    assert_int_equal(occurrences(refusal.body, "start a node"), 1);
+    assert_int_equal(occurrences(refusal.body, "start an empty node"), 1);
     FILE *reader = http_start(c->port, "GET /key", "", NULL);
     assert_int_equal(http_status(c->port, "PUT /key", "refused"), 503);
     assert_int_equal(request_end(reader).status, 503);

@@ -226,7 +226,7 @@ TEST_CASE(new_process_takes_over_a_name) {
     load_start("ab", FAILOVER);
     d->flags = text("%s -name c", d->flags);
     node_spawn(d);
-    assert_int_equal(node_wait(c), 1);
+    assert_int_equal(node_wait(c), 3);
     assert_int_equal(node_logged(c, "taken over"), 1);
     cluster_settle();
     load_finish();

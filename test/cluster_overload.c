@@ -139,6 +139,12 @@ static void check_flood_of_new_keys(const char *flags) {
     /* A flood that ends too soon has left a slow sync behind. */
     assert_true(now_ms() - began_at > DISK_MS - SLOW_SYNC_MS);
     overload_finish();
+
+    /* Each episode of waiting is logged at its beginning and at its end. */
+    WAIT_UNTIL(node_metric(a, "writes_waiting") == 0);
+    int episodes = node_logged(a, "writes are waiting");
+    assert_in_range(episodes, 1, 2);
+    assert_int_equal(node_logged(a, "writes are no longer waiting"), episodes);
 }
 
 TEST_CASE(flood_of_writes_is_slowed_down) {

@@ -249,7 +249,7 @@ static int node_end(struct node *node, int signal_number) {
     int code = process_wait(node->pid);
 
     node->pid = 0;
-    bool is_orderly = code <= 2 || code == 128 + signal_number;
+    bool is_orderly = code <= 3 || code == 128 + signal_number;
     EXPECT(is_orderly, "node %s crashed with exit code %d", node->name, code);
     EXPECT(node_logged(node, "Sanitizer") == 0,
            "a sanitizer has reported an error in node %s", node->name);
@@ -284,6 +284,22 @@ int node_logged(const struct node *node, const char *part) {
 
     free(log);
     return count;
+}
+
+double node_metric(const struct node *node, const char *name) {
+    char *page = http_expect(node->port, "GET /_metrics", "", NULL, 200).body;
+    char *label = text("\nestoraje_%s ", name);
+    char *found = strstr(page, label);
+
+    EXPECT(found != NULL, "node %s has no metric %s", node->name, name);
+    return atof(found + strlen(label));
+}
+
+const char *log_after_start(const char *log) {
+    const char *newline = strchr(log, '\n');
+    const char *phrase = strstr(log, " is starting");
+
+    return phrase != NULL && phrase < newline ? newline + 1 : log;
 }
 
 void node_fault(const struct node *node, const char *fault, bool is_on) {
@@ -461,6 +477,9 @@ struct response http_expect(int port, const char *line, const char *headers,
 
     EXPECT(response.status == status, "expected %d for %.99s\n%sgot:\n%s%.200s",
            status, line, headers, response.head, response.body);
+    if (status != 0)
+        EXPECT(strstr(response.head, "\r\nCache-Control: no-cache\r\n"),
+               "the response to %.99s may be cached", line);
     if (status >= 400 && status != 404 && !is_head)
         EXPECT(is_one_line(response.body), "%.99s got the text \"%s\"", line,
                response.body);

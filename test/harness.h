@@ -154,6 +154,12 @@ void node_restart(struct node *node);
  * logs of its earlier processes are in NAME.earlier.log. */
 int node_logged(const struct node *node, const char *part);
 
+/* Return the value of the metric estoraje_NAME, which must exist. */
+double node_metric(const struct node *node, const char *name);
+
+/* Return a log without its first line, if that says that a node is starting. */
+const char *log_after_start(const char *log);
+
 /* Switch one of the faults that faults.c lists on or off, at any time. */
 void node_fault(const struct node *node, const char *fault, bool is_on);
 
@@ -199,7 +205,8 @@ void response_free(struct response response);
 /* ---- Requests that assert, for the main thread only */
 
 /* Like http(), but fail the test unless the response has this status. An error
- * must also have one line of text, except that a key's 404 has none. */
+ * must also have one line of text, except that a key's 404 has none. Every
+ * response must have "Cache-Control: no-cache". */
 struct response http_expect(int port, const char *line, const char *headers,
                             const char *body, int status);
 

@@ -22,7 +22,8 @@ static void expect_exit(const char *flags, int code, const char *reason) {
     char *error = file_read("error.log", NULL);
 
     EXPECT(actual == code, "%s: the exit code is %d", flags, actual);
-    EXPECT(is_one_line(error), "%s: the error is not one line", flags);
+    EXPECT(is_one_line(log_after_start(error)), "%s: the error is not one line",
+           flags);
     EXPECT(strstr(error, reason), "%s: the error lacks \"%s\"", flags, reason);
     EXPECT(!strstr(error, "hunter"), "%s: the password is printed", flags);
 }
@@ -31,6 +32,9 @@ TEST_CASE(bad_command_line_is_named_and_changes_nothing) {
     const char *const cases[][2] = {
         {"-nope", "-nope"},
         {"-nope=1", "-nope"},
+        {"--nope", "--nope"},
+        {"--port", "--port"},
+        {"-etcd http://127.0.0.1:1", "-name"},
         {"---port=80", "port"},
         {"stray", "stray"},
         {"-port", "-port"},
@@ -52,8 +56,8 @@ TEST_CASE(bad_command_line_is_named_and_changes_nothing) {
         {"-etcd http://root:hunter2@127.0.0.1:1", "not supported"},
         {"-etcd=https://root:hunter2@127.0.0.1:1", "not supported"},
         {"http://root:hunter2@127.0.0.1:1", "unknown option"},
-        {"-etcd http://127.0.0.1:1 -host 0.0.0.0", "-host"},
-        {"-etcd http://127.0.0.1:1 -host ::", "-host"},
+        {"-name a -etcd http://127.0.0.1:1 -host 0.0.0.0", "-host"},
+        {"-name a -etcd http://127.0.0.1:1 -host ::", "-host"},
     };
 
     for (size_t i = 0; i < COUNT(cases); i++) {
@@ -74,6 +78,25 @@ TEST_CASE(help_and_version_go_to_stdout) {
     assert_int_equal(shell("\"$ESTORAJE\" -version >version.log"), 0);
     assert_true(is_one_line(file_read("version.log", NULL)));
     assert_int_not_equal(access("data", F_OK), 0);
+}
+
+TEST_CASE(flags_may_have_two_dashes) {
+    assert_int_equal(shell("\"$ESTORAJE\" -help >help.log &&"
+                           " \"$ESTORAJE\" --help | cmp - help.log &&"
+                           " \"$ESTORAJE\" -h | cmp - help.log"),
+                     0);
+    struct node *node = node_run("--name=other --dataPath elsewhere");
+
+    assert_int_equal(node_logged(node, "other has started"), 1);
+    assert_int_equal(access("elsewhere/view", F_OK), 0);
+}
+
+TEST_CASE(version_has_the_data_format_and_is_logged) {
+    assert_int_equal(shell("\"$ESTORAJE\" --version >version.log"), 0);
+    char *version = strtok(file_read("version.log", NULL), "\n");
+
+    assert_non_null(strstr(version, "data format 3"));
+    assert_int_equal(node_logged(node_run(""), version), 1);
 }
 
 /* A network namespace keeps the default port free. */
@@ -128,7 +151,7 @@ TEST_CASE(port_or_directory_that_is_unusable_is_named) {
     int port = node_run("")->port;
 
     expect_exit(text("-port %d", port), 1, text("%d", port));
-    expect_exit(text("-etcd http://127.0.0.1:1 -peerPort %d", port), 1,
+    expect_exit(text("-name b -etcd http://127.0.0.1:1 -peerPort %d", port), 1,
                 text("%d", port));
     assert_int_equal(symlink("a", "in-use"), 0);
     expect_exit("-dataPath in-use", 1, "in-use");
@@ -183,10 +206,19 @@ TEST_CASE(low_file_limit_only_delays_clients) {
     node_start(node);
     for (size_t i = 0; i < COUNT(clients); i++)
         clients[i] = http_start(node->port, text("PUT /%zu", i), "", "1");
-    for (size_t i = 0; i < COUNT(clients); i++) {
+    WAIT_UNTIL(node_logged(node, "new connections are waiting"));
+    assert_int_equal(http_receive(clients[0], false).status, 201);
+    http_send(clients[0], "GET /_metrics", "", NULL, 0);
+    assert_non_null(strstr(http_receive(clients[0], false).body,
+                           "\nestoraje_connections_waiting 1\n"));
+
+    for (size_t i = 1; i < COUNT(clients); i++) {
         assert_int_equal(http_receive(clients[i], false).status, 201);
         fclose(clients[i]);
     }
+    WAIT_UNTIL(node_metric(node, "connections_waiting") == 0);
+    assert_int_equal(node_logged(node, "connections are waiting"), 1);
+    assert_int_equal(node_logged(node, "connections are no longer waiting"), 1);
 }
 
 /* By default, SIGXFSZ would end the process without a word. */
@@ -213,6 +245,8 @@ TEST_CASE(starting_node_holds_requests_until_it_can_serve) {
     node_spawn(node);
     WAIT_UNTIL(http_status(node->port, "GET /_health", NULL) == 200);
     http_expect(node->port, "GET /_ready", "", NULL, 503);
+    assert_true(node_metric(node, "starting") == 1);
+    assert_true(node_metric(node, "ready") == 0);
 
     FILE *early = http_start(node->port, "GET /key", "", NULL);
     assert_false(http_has_input(early, 300));
@@ -225,6 +259,7 @@ TEST_CASE(starting_node_holds_requests_until_it_can_serve) {
 
     node_fault(node, "hanging-sync", false);
     assert_string_equal(http_receive(early, false).body, "1");
+    assert_true(node_metric(node, "starting") == 0);
 }
 
 TEST_CASE(node_without_its_etcd_says_so_and_can_be_stopped) {

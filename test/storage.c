@@ -137,7 +137,7 @@ static void expect_refusal(struct node *node, const char *reason) {
     directory_copy("a", "refused");
     node_spawn(node);
     assert_int_equal(node_wait(node), 1);
-    assert_true(is_one_line(file_read("a.log", NULL)));
+    assert_true(is_one_line(log_after_start(file_read("a.log", NULL))));
     assert_int_equal(node_logged(node, reason), 1);
     assert_int_equal(shell("diff -r -x view -x lock a refused"), 0);
 }
@@ -221,7 +221,8 @@ TEST_CASE(damaged_or_foreign_files_are_refused) {
         {text("cp %s %s", path, sibling), sibling},
         {"printf x | dd of=a/view bs=1 seek=3000 conv=notrunc", "a/view"},
         {"rm a/view", "a/view"},
-        {"rm a/* && echo 'estoraje 4' >a/view && echo 1 >a/000.log", "format"},
+        {"rm a/* && echo 'estoraje 4' >a/view && echo 1 >a/000.log",
+         "not in data format"},
     };
 
     node_start(other);
@@ -232,6 +233,24 @@ TEST_CASE(damaged_or_foreign_files_are_refused) {
         directory_copy("intact", "a");
         assert_int_equal(shell("set -x; %s", cases[i][0]), 0);
         expect_refusal(node, cases[i][1]);
+    }
+}
+
+/* The fifth byte of each file is the number of its format. An operator who was
+ * told of corruption would throw away data that is intact. */
+TEST_CASE(files_in_another_format_are_not_called_corrupt) {
+    struct node *node = node_with_a_key();
+    const char *const paths[] = {"a/view", log_containing("new-value")};
+
+    node_stop(node);
+    directory_copy("a", "intact");
+    for (size_t i = 0; i < COUNT(paths); i++) {
+        directory_copy("intact", "a");
+        shell("printf '\\177' | dd of=%s bs=1 seek=4 conv=notrunc 2>dd.log",
+              paths[i]);
+        expect_refusal(node, paths[i]);
+        assert_int_equal(node_logged(node, "in data format"), 1);
+        assert_int_equal(node_logged(node, "corrupt"), 0);
     }
 }
 
@@ -463,6 +482,25 @@ TEST_CASE(write_is_invisible_until_it_is_synced) {
     http_expect(node->port, "GET /_health", "", NULL, 200);
     node_fault(node, "hanging-sync", false);
     assert_int_equal(http_receive(writer, false).status, 204);
+}
+
+TEST_CASE(hanging_sync_shows_in_the_log_and_the_metrics) {
+    struct node *node = node_with_fault("hanging-sync", "");
+    double syncs = node_metric(node, "sync_seconds_count");
+    FILE *writer = http_start(node->port, "PUT /key", "", "2");
+
+    WAIT_UNTIL(node_metric(node, "disk_slow") == 1);
+    node_fault(node, "hanging-sync", false);
+    http_receive(writer, false);
+    WAIT_UNTIL(node_metric(node, "disk_slow") == 0);
+    assert_int_equal(node_logged(node, "the disk is too slow"), 1);
+    assert_int_equal(node_logged(node, "the disk is back to normal"), 1);
+
+    /* Only the two writes count as requests. One has waited for two seconds. */
+    assert_true(node_metric(node, "request_seconds_count") == 2);
+    assert_in_range((int)node_metric(node, "request_seconds_sum"), 1, 60);
+    assert_true(node_metric(node, "sync_seconds_count") > syncs);
+    assert_in_range((int)node_metric(node, "sync_seconds_sum"), 1, 600);
 }
 
 TEST_CASE(sync_second_acknowledges_first_and_syncs_later) {
