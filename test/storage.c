@@ -363,9 +363,10 @@ static void expect_space(const struct node *node, int megabytes) {
 }
 
 /* The tombstones of such keys need two thirds of the space of the records. They
- * must all fit even if no compaction finishes in the meantime. */
+ * must all fit even if no compaction finishes in the meantime. The disk is so
+ * small that they stay below the backlog at which commits wait for syncs. */
 TEST_CASE(full_disk_survives_a_crash_and_can_be_emptied) {
-    struct node *node = node_on_small_disk(48);
+    struct node *node = node_on_small_disk(20);
     const char *key = repeated('k', 195);
 
     http_expect_many(node->port, "PUT /early", "1", 1000, 201);
@@ -381,7 +382,7 @@ TEST_CASE(full_disk_survives_a_crash_and_can_be_emptied) {
     WAIT_UNTIL(node_logged(node, "too slow"));
     http_expect_many(node->port, text("DELETE /%s", key), NULL, count, 204);
     node_fault(node, "hanging-sync", false);
-    expect_space(node, 48);
+    expect_space(node, 20);
 }
 
 TEST_CASE(expiry_empties_a_full_disk) {
