@@ -412,7 +412,7 @@ static void peer_greet(int slot, bool is_silent) {
 static uint32_t take_type(const struct partition *p, int slot) {
     uint32_t type = take() % 32;
 
-    if (type < MESSAGE_PIECE)
+    if (type <= MESSAGE_RESUME && type != MESSAGE_PIECE)
         return type;
     if (type >= 28)
         return MESSAGE_HEARTBEAT; /* It brings a view. */
