@@ -15,14 +15,28 @@
 # minutes. wrk shares the CPUs with the servers, so the CPU time per request,
 # summed over all servers, says more than the rate. wrk's percentiles include
 # the requests that a client would have sent while it was kept waiting.
+#
+# `make bench CASES=disk` prints a third table instead, which disk.sh explains.
+# It measures joining, compaction, a restart and a flood of writes on slow disks.
+# That needs root, 5 GB of disk and about five minutes. Its parts are the cases
+# disk_join, disk_compaction, disk_restart and disk_flood.
+#
+#   DISK_RATE      the MB/s of each disk, for reads and writes together
+#   DISK_FLUSH_MS  the time that a disk takes for a flush
+#   DISK_MIB       the live data; at least 128
+#   FLOOD_KIB      the size of the values in the flood
+#
+# `make soak` is the long run with checked clients. soak.sh describes it.
 set -eu
 export LC_ALL=C
 cd "$(dirname "$0")/.."
 
 ALL='requests durable idle growth catchup compaction listing expiry restart'
 : "${CASES:=$ALL}" "${URL:=}" "${ESTORAJE:=./estoraje}" "${DURATION:=1}"
-: "${MANY_KEYS:=1000000}"
+: "${MANY_KEYS:=1000000}" "${DISK_MIB:=640}" "${FLOOD_KIB:=1024}"
+export DISK_RATE="${DISK_RATE:-60}" DISK_FLUSH_MS="${DISK_FLUSH_MS:-2}"
 . bench/tools.sh
+. bench/disk.sh
 
 # ---- The first table.
 
@@ -244,7 +258,7 @@ echo "$(nproc) CPUs ($(grep -Po -m 1 'model name\s*: \K.*' /proc/cpuinfo))," \
     "$(awk '/^MemTotal/ { printf "%.0f", $2 / 2^20 }' /proc/meminfo) GiB," \
     "$(uname -srm), $(df --output=fstype "$dir" | tail -n 1)"
 for case_name in $CASES; do
-    command -v "case_$case_name" >/dev/null || fail "the cases are: $ALL"
+    command -v "case_$case_name" >/dev/null || fail "the cases are: $ALL disk"
     keys=10000
     value_bytes=1024
     "case_$case_name"

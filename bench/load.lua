@@ -6,8 +6,9 @@
 -- slower than the server, so the modes that are measured check only statuses
 -- and the total size. The mode "check" compares every byte.
 --
--- The script exits with 1 after any error. Otherwise its last line of output is
--- REQUESTS REQUESTS_PER_SECOND P50 P99 MAX, with the latencies in milliseconds.
+-- The script exits with 1 after any error, unless the mode only counts errors.
+-- Its last line of output is REQUESTS REQUESTS_PER_SECOND P50 P99 MAX ERRORS,
+-- with the latencies in milliseconds.
 
 local function fail(message)
     print(message)
@@ -30,6 +31,13 @@ local function wait(key) return format("GET", "/none" .. key .. "?wait=60") end
 local function put_expiring(key)
     local header = "TTL: " .. os.getenv("EXPIRES_AT") - os.time() .. "\r\n"
     return format("PUT", "/expiring-" .. key, value_of(key), header)
+end
+
+local new_keys = 0
+local function put_new(key)
+    new_keys = new_keys + 1
+    local path = string.format("/new-%d-%d", thread_index, new_keys)
+    return format("PUT", path, value_of(key))
 end
 
 -- etcd wants base64, in which any four letters or digits stand for three bytes.
@@ -79,6 +87,7 @@ local function check()
     function response(status, _, body)
         local expected = is_write and "204" or "200" .. value_of(key)
         if status .. body == expected then return end
+        if status >= 500 and counts_errors then return end
         fail(path_of(key) .. " got " .. status .. " " .. body:sub(1, 100))
     end
 end
@@ -92,8 +101,10 @@ local MODES = {
     etcd_PUT = { at_random, etcd_put },
     etcd_fill = { once_each, etcd_put },
     check = { check },
+    light = { check, counts_errors = true, delay_ms = 20 },
+    flood = { at_random, put_new, counts_errors = true },
     waiting = { at_random, wait, is_silent = true },
-    idle = { at_random, get, is_silent = true },
+    idle = { at_random, get, is_silent = true, delay_ms = 3600 * 1000 },
 }
 
 -- wrk calls setup() and done() in one Lua state, and init() in each thread's.
@@ -113,17 +124,23 @@ function init(args)
     mode_name, key_count = args[1], tonumber(args[2])
     padding = string.rep("v", args[3] - #path_of(1))
     math.randomseed(os.time() + thread_index)
-    local send, make_request = unpack(MODES[mode_name])
+    local mode = MODES[mode_name]
+    local send, make_request = unpack(mode)
+    counts_errors = mode.counts_errors
     send(make_request)
-    if mode_name == "idle" then function delay() return 3600 * 1000 end end
+    if mode.delay_ms then function delay() return mode.delay_ms end end
 end
 
 function done(summary, latency)
     local mode, requests = MODES[threads[1]:get("mode_name")], summary.requests
     local has_values = summary.bytes >= requests * #threads[1]:get("padding")
+    local errors = 0
 
     for kind, count in pairs(summary.errors) do
-        if count > 0 then fail(kind .. " errors: " .. count) end
+        errors = errors + count
+        if errors > 0 and not mode.counts_errors then
+            fail(kind .. " errors: " .. count)
+        end
     end
     if mode[1] == once_each then fail("not all keys were written in time") end
     if mode.is_silent and requests > 0 then fail("a client did not wait") end
@@ -131,5 +148,5 @@ function done(summary, latency)
     if mode.reads_values and not has_values then fail("values are missing") end
     print(requests, requests / summary.duration * 1e6,
         latency:percentile(50) / 1000, latency:percentile(99) / 1000,
-        latency.max / 1000)
+        latency.max / 1000, errors)
 end

@@ -60,6 +60,9 @@ wait_for() {
 stop_all() {
     cat "$dir"/*.pid 2>/dev/null | xargs kill -s KILL 2>/dev/null || true
     wait
+    for disk in "$dir"/disk?; do
+        ! mountpoint -q "$disk" || umount --lazy "$disk"
+    done
     rm -rf "$dir"/*.pid "$dir"/server*
 }
 
@@ -128,7 +131,7 @@ launch_wrk() {
 finish_wrk() {
     finish "$@"
     tail -n 1 "$dir/$1.out" >"$dir/result"
-    read -r requests rate p50 p99 slowest <"$dir/result"
+    read -r requests rate p50 p99 slowest errors <"$dir/result"
 }
 
 # fill MODE: Write all keys, and do not leave the disk busy with them.
