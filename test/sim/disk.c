@@ -4,6 +4,9 @@
  * Each file, and the directory itself, exists twice: in the cache, and on the
  * disk. A sync copies the first to the second. After a power cut, every page
  * and every name comes from one or the other, by chance.
+ *
+ * A write returns at once, but joins the disk's queue, which drains at
+ * `disk_speed`. A sync waits for the whole queue, whichever files are in it.
  */
 #include "sim.h"
 
@@ -18,6 +21,8 @@ struct contents {
 struct file {
     struct contents cached, durable;
     size_t corrupt_end; /* Reading flips a bit just before this offset. */
+    size_t cold_end;    /* Reading before this offset takes the disk's time. */
+    bool is_unlinked;
 };
 
 /* A name keeps its entry for ever. If it does not exist, it has no file. */
@@ -73,6 +78,43 @@ struct disk disk_new(void) {
     return (struct disk){.files = calloc(1, sizeof(struct directory))};
 }
 
+/* Return the bytes in a machine's files. A file without a name still takes its
+ * space while it is open. */
+size_t disk_used(const struct machine *m) {
+    size_t used = 0;
+
+    FOR_EACH_ENTRY (e, &m->disk)
+        if (e->cached != NULL)
+            used += e->cached->cached.size;
+    for (int fd = 0; fd < COUNT(m->process.fds); fd++) {
+        const struct file *file = m->process.fds[fd].file;
+
+        if (file != NULL && file->is_unlinked)
+            used += file->cached.size;
+    }
+    return used;
+}
+
+/* Return the bytes that this machine's disk can still take. */
+static size_t free_space(void) {
+    const struct disk *disk = &this_machine->disk;
+
+    if (now < disk->full_until)
+        return disk->room;
+    if (disk->capacity == 0)
+        return PLENTY;
+    return disk->capacity - disk_used(this_machine);
+}
+
+/* Make a name lead to another file, or to none. */
+static void entry_set(struct entry *e, struct file *file) {
+    if (e->cached != NULL)
+        e->cached->is_unlinked = true;
+    if (file != NULL)
+        file->is_unlinked = false;
+    e->cached = file;
+}
+
 /* ---- System calls. */
 
 int sim_open(const char *name, int flags) {
@@ -101,7 +143,7 @@ int sim_access(const char *name) {
 
 int sim_unlink(const char *name) {
     int result = sim_access(name);
-    entry_named(&this_machine->disk, name)->cached = NULL;
+    entry_set(entry_named(&this_machine->disk, name), NULL);
     return result;
 }
 
@@ -110,7 +152,7 @@ int sim_rename(const char *from, const char *to) {
 
     if (sim_unlink(from) < 0)
         return -1;
-    entry_named(&this_machine->disk, to)->cached = file;
+    entry_set(entry_named(&this_machine->disk, to), file);
     if (strstr(to, ".log") != NULL) {
         count("server", "logs compacted or copied");
         trace("  %c renames %s to %s", this_machine->name, from, to);
@@ -132,19 +174,25 @@ ssize_t sim_pread(int fd, void *data, size_t len, off_t offset) {
     memcpy(data, file->cached.bytes + start, end - start);
     if (start < file->corrupt_end && file->corrupt_end <= end)
         ((char *)data)[file->corrupt_end - 1 - start] ^= 4;
+    if (start < file->cold_end) { /* Reads go before the queued writes. */
+        occupy(&this_machine->disk.busy_until, end - start,
+               settings.disk_speed);
+        sleep_for((int64_t)(end - start) * SECOND / settings.disk_speed);
+    }
     return (ssize_t)(end - start);
 }
 
-/* A full disk takes as many bytes as still fit. It is full because of another
- * program, which also takes all space that becomes free. */
+/* A full disk takes as many bytes as still fit. Until `full_until`, it is full
+ * because of another program, which also takes all space that becomes free. */
 ssize_t sim_pwrite(int fd, const void *data, size_t len, off_t offset) {
     struct contents *c = &descriptor_get(fd)->file->cached;
     struct disk *disk = &this_machine->disk;
     size_t start = (size_t)offset, end = start + len;
 
-    if (now < disk->full_until && end > c->size) {
-        end = MIN(end, c->size + disk->room);
-        disk->room -= end - c->size;
+    if (end > c->size) {
+        end = MIN(end, c->size + free_space());
+        if (now < disk->full_until)
+            disk->room -= end - c->size;
         if (end <= start) {
             count("faults", "writes that got ENOSPC");
             return fail_with(ENOSPC);
@@ -153,6 +201,7 @@ ssize_t sim_pwrite(int fd, const void *data, size_t len, off_t offset) {
     if (end > c->size)
         contents_resize(c, end);
     memcpy(c->bytes + start, data, end - start);
+    occupy(&disk->busy_until, end - start, settings.disk_speed);
     return (ssize_t)(end - start);
 }
 
@@ -186,8 +235,9 @@ static void flush(struct disk *disk, struct file *file) {
 int sim_fsync(int fd) {
     struct disk *disk = &this_machine->disk;
     int64_t max = hiccup(200) ? 2 * SECOND : settings.sync_delay;
+    int64_t ready_at = MAX(disk->hung_until, disk->busy_until);
 
-    sleep_for(MAX(disk->hung_until - now, 0) + random_time(max / 2));
+    sleep_for(MAX(ready_at - now, 0) + random_time(max / 2));
     flush(disk, descriptor_get(fd)->file);
     sleep_for(random_time(max / 2));
     return 0;
@@ -196,8 +246,8 @@ int sim_fsync(int fd) {
 int sim_statvfs(struct statvfs *result) {
     const struct disk *disk = &this_machine->disk;
 
-    *result = (struct statvfs){.f_frsize = 1, .f_blocks = 8000};
-    result->f_bavail = now < disk->full_until ? disk->room : PLENTY;
+    *result = (struct statvfs){.f_frsize = 1, .f_bavail = free_space()};
+    result->f_blocks = disk->capacity > 0 ? disk->capacity : 8000;
     return 0;
 }
 
@@ -232,6 +282,13 @@ void disk_lose_power(struct disk *disk) {
             e->cached = file_after_power_cut(e->cached);
         e->durable = e->cached;
     }
+}
+
+/* From now on, all that the files hold is too much for the kernel's cache. */
+void disk_drop_cache(struct disk *disk) {
+    FOR_EACH_ENTRY (e, disk)
+        if (e->cached != NULL)
+            e->cached->cold_end = e->cached->cached.size;
 }
 
 /* Take a snapshot of the files, as a backup program would. */

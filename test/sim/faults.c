@@ -298,6 +298,8 @@ void faults_run(void) {
     settings.node_count = (int)PICK(1, 2, 3, 3, 3, 3, 3, 4, 4, 5);
     settings.network_delay = PICK(300, 3000, 20000, 60000);
     settings.sync_delay = PICK(1, 20, 150) * MS;
+    settings.link_speed = (int)PICK(0, 0, 30000, 200000);
+    settings.disk_speed = (int)PICK(0, 0, 15000, 100000);
     settings.hiccup_percent = (int)PICK(0, 10, 30, 100);
     settings.faults_until = PICK(8, 12, 20) * SECOND;
     settings.is_standalone = settings.node_count == 1;

@@ -33,13 +33,15 @@ void cluster_start(void) {
     clients_start();
 }
 
-/* A script and the random faults each choose the remaining settings, start the
- * cluster, and return when they have done their harm. */
+/* An overload, a script and the random faults each choose the remaining
+ * settings, start the cluster, and return when they have done their harm. */
 static void *direct(void *unused) {
     settings.syncs_always = !one_in(3);
     settings.window = (size_t)PICK(600, 4000, 100000);
     settings.think_time = PICK(500, 1000, 2000) * MS;
-    if (one_in(6))
+    if (one_in(12) || getenv("OV")) //DEV
+        overload_run();
+    else if (one_in(6))
         script_run();
     else
         faults_run();

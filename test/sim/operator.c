@@ -116,7 +116,9 @@ void operator_on_exit(struct machine *m, int status) {
     const char *words = m->process.last_words;
     const char *corrupt = strstr(words, ".log is corrupt");
 
-    if (status == 0 && m->process.is_decommissioned) {
+    if (settings.is_overloaded) {
+        fail("%c has exited under overload: %s", m->name, words);
+    } else if (status == 0 && m->process.is_decommissioned) {
         count("server", "exits after a decommission");
         m->state = UNUSED;
     } else if (status == 0) {

@@ -1,0 +1,289 @@
+/*
+ * overload.c - Runs with more work than the disks or the links can do.
+ *
+ * Nothing is broken in these runs, so the cluster may only get slower. A run
+ * fails if a node is evicted, retires as unfit or exits, if a request fails, or
+ * if the work does not finish. The usual clients go on with small values, and
+ * must not wait for long.
+ *
+ * build.sh makes the limits on the disk's queue about 4,000 times smaller, so
+ * SLOW_DISK stands for 60 MB/s, and 75 kB in a log for 300 MB.
+ */
+#include "sim.h"
+
+#define SLOW_DISK      15000 /* In bytes per second. */
+#define SLOW_LINK      12000
+#define HEAVY_KEYS     120
+#define HEAVY_PATIENCE (40 * SECOND)
+#define LIGHT_PATIENCE (2 * SECOND)
+
+static int value_len;                /* All heavy values have this length. */
+static bool has_value[HEAVY_KEYS];   /* The heavy keys are k0, k1 and so on. */
+static int key_count;                /* The keys before this one are in use. */
+static int crowd_size;               /* So many heavy clients are at work. */
+static int64_t crowd_until;          /* They begin no request after this. */
+static struct machine *crowded_node; /* If it is NULL, they use any node. */
+static int64_t overloaded_at;
+static bool may_run_full;            /* A write may get 507. */
+
+/* Check the response to one of the usual clients. */
+void overload_check_response(const struct operation *op) {
+    bool is_refused = may_run_full && op->status == 507;
+    bool is_one_step = op->method != LIST && !op->waits;
+
+    if (op->began_at < overloaded_at)
+        return;
+    if ((op->status == 0 || op->status >= 500) && !is_refused)
+        fail("the light request #%d has got %d", op->id, op->status);
+    if (is_one_step && now > op->began_at + LIGHT_PATIENCE)
+        fail("the light request #%d has taken too long", op->id);
+}
+
+/* ---- Heavy clients. */
+
+/* Send a request for a heavy key, and return its status. */
+static int call(struct machine *m, const char *method, int key,
+                const char *query, const char *rest) {
+    char request[32];
+
+    sprintf(request, "%s /k%d%s", method, key, query);
+    int status = http_call(m, request, rest, HEAVY_PATIENCE);
+    bool is_refused = may_run_full && status == 507;
+    trace("%s (sent to %c): %d", request, m->name, status);
+    if ((status == 0 || status >= 500) && !is_refused)
+        fail("the heavy request %s has got %d", request, status);
+    return status;
+}
+
+static struct machine *choose_node(void) {
+    return crowded_node != NULL ? crowded_node : random_running_machine(NULL);
+}
+
+static void put(struct machine *m, int key) {
+    char rest[VALUE_MAX + 32] = "";
+    int len = sprintf(rest, "Content-Length: %d\r\n\r\n", value_len);
+
+    memset(rest + len, 'v', (size_t)value_len);
+    if (call(m, "PUT", key, "", rest) != 507)
+        has_value[key] = true;
+    else
+        sleep_for(random_time(SECOND));
+}
+
+static void delete_key(int key) {
+    call(choose_node(), "DELETE", key, "", "\r\n");
+    has_value[key] = false;
+}
+
+static void put_new_key(void) {
+    put(choose_node(), key_count++ % HEAVY_KEYS);
+}
+
+static void put_hot_key(void) {
+    put(choose_node(), 0);
+}
+
+static void get_any_key(void) {
+    call(choose_node(), "GET", random_below(key_count), "", "\r\n");
+}
+
+static void await_hot_key(void) {
+    if (call(choose_node(), "GET", 0, "?wait=30", "\r\n") != 200)
+        fail("a waiting read has missed its value");
+}
+
+static void (*crowd_action)(void);
+
+static void *crowd_main(void *unused) {
+    do
+        crowd_action();
+    while (now < crowd_until);
+    crowd_size--;
+    return unused;
+}
+
+/* Start `size` clients, each of which repeats an action for some time. */
+static void crowd_start(int size, void (*action)(void), int64_t duration) {
+    crowd_size = size;
+    crowd_action = action;
+    crowd_until = now + duration;
+    for (int i = 0; i < size; i++)
+        fiber_spawn(OUTSIDE, crowd_main, NULL);
+}
+
+static void crowd_await(void) {
+    while (crowd_size > 0)
+        sleep_for(100 * MS);
+}
+
+/* Write the first `total` keys. This is quick while nothing is slow yet. */
+static void fill(int total, int len) {
+    value_len = len;
+    key_count = total;
+    for (int key = 0; key < total; key++)
+        put(choose_node(), key);
+}
+
+/* ---- Checks. */
+
+/* Wait until no node has much more garbage than data. */
+static void await_compaction(void) {
+    int64_t deadline = now + 30 * SECOND;
+    size_t allowed = 10000; /* This covers the view and the usual clients. */
+
+    for (int key = 0; key < HEAVY_KEYS; key++)
+        if (has_value[key])
+            allowed += 2 * (size_t)(value_len + 40);
+    FOR_EACH_MACHINE (m) {
+        while (m->state == RUNNING && disk_used(m) > allowed) {
+            if (now > deadline)
+                fail("%c does not finish compacting", m->name);
+            sleep_for(200 * MS);
+        }
+    }
+}
+
+/* See that a node has exactly the heavy keys that should exist. */
+static void check_keys(struct machine *m) {
+    if (http_call(m, "GET /?list&prefix=k", "\r\n", HEAVY_PATIENCE) != 200)
+        fail("%c does not list the heavy keys", m->name);
+    for (int key = 0; key < key_count; key++) {
+        char line[16];
+
+        sprintf(line, "\nk%d\n", key);
+        if ((strstr(response, line) != NULL) != has_value[key])
+            fail("k%d %s on %c", key,
+                 has_value[key] ? "is lost" : "is back from the dead", m->name);
+    }
+}
+
+/* ---- The overloads. */
+
+/* A node joins, and its disk needs seconds for each log. */
+static void join_with_large_logs(void) {
+    fill(90, VALUE_MAX);
+    settings.disk_speed = SLOW_DISK;
+    struct machine *m = operator_add_node();
+    operator_await_convergence();
+    check_keys(m);
+}
+
+/* The disks need seconds to compact a log. Meanwhile we delete keys, whose
+ * values may have been copied already. They must stay deleted. */
+static void compact_large_logs(void) {
+    int deleted = 0;
+
+    fill(90, VALUE_MAX);
+    while (deleted < 40)
+        delete_key(deleted++);
+    settings.disk_speed = SLOW_DISK;
+    while (deleted < 60) {
+        delete_key(deleted++);
+        sleep_for(random_below(400 * MS));
+    }
+    await_compaction();
+
+    settings.is_overloaded = false;
+    settings.disk_speed = 0;
+    FOR_EACH_MACHINE (m)
+        process_kill(m, false);
+    operator_await_convergence();
+    check_keys(choose_node());
+}
+
+/* Clients write new keys faster than the disks can take them. */
+static void flood_of_writes(void) {
+    value_len = (int)PICK(1000, VALUE_MAX);
+    settings.disk_speed = SLOW_DISK;
+    crowd_start(45, put_new_key, SECOND);
+    crowd_await();
+}
+
+/* Clients overwrite one key. The disks are fast, but small. */
+static void hot_key(void) {
+    value_len = (int)PICK(500, 1000, VALUE_MAX);
+    settings.sync_delay = 150 * MS;
+    FOR_EACH_MACHINE (m)
+        m->disk.capacity = 100000;
+    crowd_start(24, put_hot_key, 3 * SECOND);
+    crowd_await();
+    await_compaction();
+}
+
+/* Clients read values that are not in the cache. */
+static void cold_reads(void) {
+    fill(10, 400);
+    settings.disk_speed = SLOW_DISK;
+    crowded_node = choose_node();
+    disk_drop_cache(&crowded_node->disk);
+    crowd_start(45, get_any_key, 2 * SECOND);
+    crowd_await();
+}
+
+/* Large values are on their way to a small disk, over slow links. */
+static void uploads_to_small_disk(void) {
+    struct machine *m = choose_node();
+
+    value_len = VALUE_MAX;
+    may_run_full = true;
+    settings.link_speed = SLOW_LINK;
+    m->disk.capacity = disk_used(m) + (size_t)PICK(6000, 10000, 20000);
+    sleep_for(300 * MS); /* The other nodes learn of its room. */
+    crowd_start(12, put_new_key, 2 * SECOND);
+    crowd_await();
+    m->disk.capacity = 0;
+    sleep_for(300 * MS);
+}
+
+/* Many clients of a node wait for a key of which the node has no replica. All
+ * their results then need the same slow link. */
+static void herd(void) {
+    http_call(choose_node(), "GET /_nodes/k0", "\r\n", SECOND);
+    FOR_EACH_MACHINE (m) {
+        char address[32];
+
+        sprintf(address, "\"10.0.0.%d:", (int)(m - machines));
+        if (m->state == RUNNING && strstr(response, address) == NULL)
+            crowded_node = m;
+    }
+    crowd_start(50, await_hot_key, 0);
+    sleep_for(300 * MS);
+    settings.link_speed = SLOW_LINK;
+    value_len = 400;
+    put(random_running_machine(crowded_node), 0);
+    crowd_await();
+}
+
+static const struct overload {
+    const char *name;
+    void (*run)(void);
+    int node_count;
+} overloads[] = {
+    {"a join with large logs", join_with_large_logs, 2},
+    {"a join with large logs", join_with_large_logs, 3},
+    {"a compaction of large logs", compact_large_logs, 3},
+    {"a flood of writes", flood_of_writes, 3},
+    {"a hot key", hot_key, 3},
+    {"cold reads", cold_reads, 3},
+    {"uploads to a small disk", uploads_to_small_disk, 3},
+    {"a herd", herd, 4},
+};
+
+void overload_run(void) {
+    const struct overload *overload =
+        &overloads[random_below(COUNT(overloads))];
+    if (getenv("OV")) overload = &overloads[atoi(getenv("OV"))]; //DEV
+
+    count("overloads", overload->name);
+    settings.node_count = overload->node_count;
+    settings.network_delay = PICK(300, 3000);
+    settings.sync_delay = PICK(1, 20) * MS;
+    settings.window = 600;
+    cluster_start();
+    operator_await_convergence();
+    settings.is_overloaded = true;
+    overloaded_at = now + 1;
+    trace("OVERLOAD: %s", overload->name);
+    overload->run();
+    settings.is_overloaded = false;
+}
