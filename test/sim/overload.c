@@ -107,8 +107,10 @@ static void crowd_start(int size, void (*action)(void), int64_t duration) {
     crowd_size = size;
     crowd_action = action;
     crowd_until = now + duration;
-    for (int i = 0; i < size; i++)
+    for (int i = 0; i < size; i++) {
         fiber_spawn(OUTSIDE, crowd_main, NULL);
+        sleep_for(MS);
+    }
 }
 
 static void crowd_await(void) {
@@ -193,9 +195,9 @@ static void compact_large_logs(void) {
 
 /* Clients write new keys faster than the disks can take them. */
 static void flood_of_writes(void) {
-    value_len = (int)PICK(1000, VALUE_MAX);
+    value_len = (int)PICK(500, VALUE_MAX);
     settings.disk_speed = SLOW_DISK;
-    crowd_start(45, put_new_key, SECOND);
+    crowd_start(80, put_new_key, SECOND);
     crowd_await();
 }
 
@@ -203,6 +205,7 @@ static void flood_of_writes(void) {
 static void hot_key(void) {
     value_len = (int)PICK(500, 1000, VALUE_MAX);
     settings.sync_delay = 150 * MS;
+    may_run_full = one_in(2); /* Even a server that sends 507 must not exit. */
     FOR_EACH_MACHINE (m)
         m->disk.capacity = 100000;
     crowd_start(24, put_hot_key, 3 * SECOND);
@@ -216,7 +219,7 @@ static void cold_reads(void) {
     settings.disk_speed = SLOW_DISK;
     crowded_node = choose_node();
     disk_drop_cache(&crowded_node->disk);
-    crowd_start(45, get_any_key, 2 * SECOND);
+    crowd_start(80, get_any_key, 2 * SECOND);
     crowd_await();
 }
 
@@ -227,7 +230,7 @@ static void uploads_to_small_disk(void) {
     value_len = VALUE_MAX;
     may_run_full = true;
     settings.link_speed = SLOW_LINK;
-    m->disk.capacity = disk_used(m) + (size_t)PICK(6000, 10000, 20000);
+    m->disk.capacity = disk_used(m) + (size_t)PICK(4500, 6000, 10000, 20000);
     sleep_for(300 * MS); /* The other nodes learn of its room. */
     crowd_start(12, put_new_key, 2 * SECOND);
     crowd_await();
@@ -246,7 +249,7 @@ static void herd(void) {
         if (m->state == RUNNING && strstr(response, address) == NULL)
             crowded_node = m;
     }
-    crowd_start(50, await_hot_key, 0);
+    crowd_start(150, await_hot_key, 0);
     sleep_for(300 * MS);
     settings.link_speed = SLOW_LINK;
     value_len = 400;
@@ -279,6 +282,7 @@ void overload_run(void) {
     settings.network_delay = PICK(300, 3000);
     settings.sync_delay = PICK(1, 20) * MS;
     settings.window = 600;
+    settings.has_light_clients = true;
     cluster_start();
     operator_await_convergence();
     settings.is_overloaded = true;

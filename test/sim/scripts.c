@@ -179,6 +179,32 @@ static void unmounted_disks(void) {
     }
 }
 
+/* An operator asks C, which is paused, to decommission D. D is then removed
+ * through another node, and E gets its slot. When C resumes, E must stay. */
+static void late_decommission(void) {
+    struct machine *c = choose_victim(), *d = choose_victim();
+    struct socket *s = socket_dial(c, false);
+    int64_t deadline = now + 9 * SECOND;
+    char request[64];
+
+    sleep_for(100 * MS);
+    fault_inject("pause", c, NULL, deadline);
+    sleep_for(2 * SECOND);
+    sprintf(request, "DELETE /_nodes/delete/%c HTTP/1.0\r\n\r\n", d->name);
+    socket_write(s, request, strlen(request));
+    while (strchr(newest.leaving, d->name) == NULL && now < deadline)
+        operator_decommission(d->name);
+    sleep_for(SECOND);
+    keep_down(d);
+    d->state = UNUSED;
+    while (strchr(newest.members, d->name) != NULL && now < deadline)
+        wait_until(deadline);
+    operator_start_empty('e');
+    sleep_for(MAX(deadline - now, 0) + 2 * SECOND);
+    if (!strchr(newest.members, 'e') || strchr(newest.leaving, 'e'))
+        fail("the wrong node is decommissioned: %s", view_text(&newest));
+}
+
 static const struct script {
     const char *name;
     void (*run)(void);
@@ -193,11 +219,13 @@ static const struct script {
     {"a refill from the last copy", refill_from_last_copy, 3},
     {"a corrupt marker", corrupt_marker, 3},
     {"unmounted disks", unmounted_disks, 3},
+    {"a late decommission", late_decommission, 4},
 };
 
 void script_run(void) {
     const struct script *script = &scripts[random_below(COUNT(scripts))];
 
+    if (getenv("OV")) script = &scripts[COUNT(scripts) - 1]; //DEV
     count("scripts", script->name);
     settings.node_count = script->node_count;
     settings.network_delay = PICK(300, 3000, 15000);
