@@ -39,9 +39,7 @@ static void *direct(void *unused) {
     settings.syncs_always = !one_in(3);
     settings.window = (size_t)PICK(600, 4000, 100000);
     settings.think_time = PICK(500, 1000, 2000) * MS;
-    if (getenv("OV") && atoi(getenv("OV")) == 8) script_run(); else //DEV
-    if (getenv("OV") && atoi(getenv("OV")) == 9) faults_run(); else //DEV
-    if (one_in(12) || getenv("OV")) //DEV
+    if (one_in(12))
         overload_run();
     else if (one_in(6))
         script_run();

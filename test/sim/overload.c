@@ -24,7 +24,7 @@ static int crowd_size;               /* So many heavy clients are at work. */
 static int64_t crowd_until;          /* They begin no request after this. */
 static struct machine *crowded_node; /* If it is NULL, they use any node. */
 static int64_t overloaded_at;
-static bool may_run_full;            /* A write may get 507. */
+static bool may_run_full; /* A write may get 507. */
 
 /* Check the response to one of the usual clients. */
 void overload_check_response(const struct operation *op) {
@@ -216,10 +216,10 @@ static void hot_key(void) {
 /* Clients read values that are not in the cache. */
 static void cold_reads(void) {
     fill(10, 400);
-    settings.disk_speed = SLOW_DISK;
+    settings.disk_speed = 3 * SLOW_DISK; /* One read takes 12 ms. */
     crowded_node = choose_node();
     disk_drop_cache(&crowded_node->disk);
-    crowd_start(80, get_any_key, 2 * SECOND);
+    crowd_start(150, get_any_key, 2 * SECOND);
     crowd_await();
 }
 
@@ -227,10 +227,10 @@ static void cold_reads(void) {
 static void uploads_to_small_disk(void) {
     struct machine *m = choose_node();
 
-    value_len = VALUE_MAX;
+    value_len = (int)PICK(990, VALUE_MAX); /* A window takes two, or one. */
     may_run_full = true;
     settings.link_speed = SLOW_LINK;
-    m->disk.capacity = disk_used(m) + (size_t)PICK(4500, 6000, 10000, 20000);
+    m->disk.capacity = disk_used(m) + (size_t)(PICK(5, 7, 13) * value_len);
     sleep_for(300 * MS); /* The other nodes learn of its room. */
     crowd_start(12, put_new_key, 2 * SECOND);
     crowd_await();
@@ -275,7 +275,6 @@ static const struct overload {
 void overload_run(void) {
     const struct overload *overload =
         &overloads[random_below(COUNT(overloads))];
-    if (getenv("OV")) overload = &overloads[atoi(getenv("OV"))]; //DEV
 
     count("overloads", overload->name);
     settings.node_count = overload->node_count;

@@ -225,7 +225,6 @@ static const struct script {
 void script_run(void) {
     const struct script *script = &scripts[random_below(COUNT(scripts))];
 
-    if (getenv("OV")) script = &scripts[COUNT(scripts) - 1]; //DEV
     count("scripts", script->name);
     settings.node_count = script->node_count;
     settings.network_delay = PICK(300, 3000, 15000);
