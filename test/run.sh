@@ -3,9 +3,9 @@
 #
 # Usage: run.sh PROGRAM...
 #
-# A PROGRAM is a cmocka program, or "sim" for `make sim`, which counts as one
-# test. The script prints a line for each program, and the output of each test
-# that failed or was skipped. The full output is kept in build/results/.
+# A PROGRAM is a cmocka program, or "sim" for `make stories` and `make sim`.
+# The script prints a line for each program, and the output of each test that
+# failed or was skipped. The full output is kept in build/results/.
 set -u
 results=build/results
 
@@ -21,6 +21,9 @@ without_aslr() {
 
 # The simulation has a low priority, because the other tests run in real time.
 simulate() {
+    echo "[ RUN      ] stories"
+    nice -n 19 make -s stories && echo "[       OK ] stories" ||
+        echo "[  FAILED  ] stories"
     echo "[ RUN      ] simulation"
     nice -n 19 make -s sim && echo "[       OK ] simulation"
 }

@@ -8,6 +8,7 @@
  *   SEED=n          Do one run, and print all that happens.
  *   FAILURES=n      Stop after n failures (default: 10).
  *   CLIENTS_ONLY=1  Check only what the clients see.
+ *   STORY=file      Tell a story instead; see story.c.
  */
 #include "sim.h"
 
@@ -135,6 +136,8 @@ int main(int argc, char **argv) {
         server_load(m, argv[1]);
     totals = mmap(NULL, sizeof *totals, PROT_READ | PROT_WRITE,
                   MAP_SHARED | MAP_ANONYMOUS, -1, 0);
+    if (getenv("STORY") != NULL)
+        story_main(getenv("STORY"), setting("HAS_BUG", 0) != 0);
     checks_only_clients = setting("CLIENTS_ONLY", 0) != 0;
     seed = setting("SEED", 0);
     is_tracing = seed != 0;

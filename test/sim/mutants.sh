@@ -1,6 +1,7 @@
 #!/bin/sh
 # Plant each bug of mutants.list in a copy of the server, and see that the
-# simulation catches it. The server's own assertions are turned off.
+# simulation catches it, in a story or else in random runs. The server's own
+# assertions are turned off.
 #
 # Usage: mutants.sh SIM                 Test all mutants, or those in $ONLY.
 #        mutants.sh --plant NAME FILE   Write one to a file, and describe it.
@@ -35,6 +36,11 @@ names=$(sed -n 's/^mutant \([^ ]*\).*/\1/p; s/.* \([A-Z]*\) RULE:.*/\L\1/p' \
     test/sim/mutants.list estoraje.c | sort -u | grep -Ex "${ONLY:-.*}")
 missed=0
 for name in $names; do
+    story=$(grep -lx "> without $name" test/stories/*.txt | head -n 1)
+    if [ -n "$story" ] && test/sim/story.sh "$1" print "$story" >/dev/null; then
+        printf '%-18s %s\n' "$name" "$story"
+        continue
+    fi
     directory=build/mutants/$name
     rm -rf "$directory"
     mkdir -p "$directory"

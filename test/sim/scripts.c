@@ -1,8 +1,8 @@
 /*
- * scripts.c - Stories that chance would rarely tell, or that promise more.
+ * scripts.c - Faults that chance would rarely combine, or that promise more.
  *
  * Each begins with a healthy cluster, on a fast network with fast disks, and
- * has no other faults.
+ * has no other faults. Unlike a story, a script has random clients and timing.
  */
 #include "sim.h"
 
@@ -157,28 +157,6 @@ static void corrupt_marker(void) {
     sleep_for(SECOND);
 }
 
-/* All nodes start with empty directories, as if their disks were not mounted.
- * They must not claim that keys are absent, and all is well when the disks are
- * back. This is the one story in which no replica is intact for a while. */
-static void unmounted_disks(void) {
-    struct disk disks[MACHINES];
-
-    trace("FAULT: all nodes start with empty directories");
-    FOR_EACH_MACHINE (m) {
-        disks[m - machines] = m->disk;
-        m->disk = disk_new();
-        process_kill(m, false);
-        for (int partition = 0; partition < CHAINS; partition++)
-            m->damage[partition] = DAMAGE_EMPTY;
-    }
-    sleep_for(3 * SECOND);
-    trace("all nodes get their disks back");
-    FOR_EACH_MACHINE (m) {
-        process_kill(m, false);
-        m->disk = disks[m - machines];
-    }
-}
-
 /* An operator asks C, which is paused, to decommission D. D is then removed
  * through another node, and E gets its slot. When C resumes, E must stay. */
 static void late_decommission(void) {
@@ -218,7 +196,6 @@ static const struct script {
     {"an unheard promotion", unheard_promotion, 2},
     {"a refill from the last copy", refill_from_last_copy, 3},
     {"a corrupt marker", corrupt_marker, 3},
-    {"unmounted disks", unmounted_disks, 3},
     {"a late decommission", late_decommission, 4},
 };
 
