@@ -236,8 +236,8 @@ TEST_CASE(damaged_or_foreign_files_are_refused) {
     }
 }
 
-/* The fifth byte of each file is the number of its format. An operator who was
- * told of corruption would throw away data that is intact. */
+/* Each file begins with four bytes of a checksum, and the number of its format.
+ * An operator who was told of corruption would throw away intact data. */
 TEST_CASE(files_in_another_format_are_not_called_corrupt) {
     struct node *node = node_with_a_key();
     const char *const paths[] = {"a/view", log_containing("new-value")};
@@ -246,7 +246,7 @@ TEST_CASE(files_in_another_format_are_not_called_corrupt) {
     directory_copy("a", "intact");
     for (size_t i = 0; i < COUNT(paths); i++) {
         directory_copy("intact", "a");
-        shell("printf '\\177' | dd of=%s bs=1 seek=4 conv=notrunc 2>dd.log",
+        shell("printf 'sum!\\177' | dd of=%s conv=notrunc 2>dd.log",
               paths[i]);
         expect_refusal(node, paths[i]);
         assert_int_equal(node_logged(node, "in data format"), 1);
