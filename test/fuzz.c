@@ -433,7 +433,7 @@ static struct message take_message(int slot, char key, void *body) {
                         .epoch = p->chain->epoch,
                         .version =
                             log_last(p->predecessor.state == INFLOW_COPYING
-                                         ? p->predecessor.copy
+                                         ? p->predecessor.draft
                                          : p->log)};
 
     if (m.type == MESSAGE_HEARTBEAT) {

@@ -75,7 +75,7 @@ TEST_CASE(replicas_and_heads_are_balanced) {
 TEST_CASE(owners_are_on_as_many_hosts_as_possible) {
     const struct {
         const char *hosts;
-        int copies, different_hosts;
+        int length, different_hosts;
     } cases[] = {{"a", 1, 1},          {"aa", 2, 1},
                  {"ab", 2, 2},         {"aaaa", 3, 1},
                  {"aaab", 3, 2},       {"aabbcc", 3, 3},
@@ -85,11 +85,11 @@ TEST_CASE(owners_are_on_as_many_hosts_as_possible) {
         const char *hosts = cases[i].hosts;
         struct cluster cluster = cluster_place(hosts, 0);
 
-        assert_int_equal(cluster.placement.copies, cases[i].copies);
+        assert_int_equal(cluster.placement.length, cases[i].length);
         for (int partition = 0; partition < PARTITIONS; partition++) {
             char seen[REPLICAS + 1] = "";
 
-            for (int rank = 0; rank < cases[i].copies; rank++) {
+            for (int rank = 0; rank < cases[i].length; rank++) {
                 int owner = cluster.placement.owners[partition][rank];
                 assert_in_range(owner, 0, strlen(hosts) - 1);
                 assert_false(owns(&cluster, owner, partition, rank));
