@@ -83,7 +83,7 @@ echo "Installing packages:$packages"
 install_packages $packages || exit_with_instructions
 for package in $packages; do
     case $package in
-    etcd-server | haproxy | nginx) disable_service "${package%-server}" ;;
+    etcd-server | haproxy | nginx | prometheus) disable_service "${package%-server}" ;;
     esac >/dev/null 2>&1
 done
 

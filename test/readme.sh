@@ -13,13 +13,14 @@ PATH=$PATH:/usr/sbin:/sbin
 
 if [ $$ != 1 ]; then
     test/need.sh etcdctl:etcd-client ip:iproute2 haproxy:haproxy nginx:nginx \
-        ccache:ccache chromium:chromium || exit 1
+        ccache:ccache chromium:chromium jq:jq promtool:prometheus \
+        logger:bsdutils pgrep:procps || exit 1
     isolate="unshare -rnmpf --kill-child --mount-proc"
     if ! error=$($isolate ip link add switch type bridge 2>&1); then
         echo "Skipped: this user cannot create namespaces ($error)."
         exit 0
     fi
-    exec $isolate env -i PATH="/run/bin:$PATH" HOME=/run TMPDIR=/run \
+    exec $isolate env -i PATH="/run/bin:/usr/local/bin:$PATH" HOME=/run TMPDIR=/run \
         test/readme.sh
 fi
 trap 'exit 1' INT TERM
@@ -27,7 +28,7 @@ trap 'exit 1' INT TERM
 # We work on a copy of the project in a private /run.
 mount -t tmpfs none /run && ip link set lo up && mkdir /run/bin || exit 1
 cp -r --preserve=timestamps Makefile README.md ./*.[ch] estoraje test /run
-cp estoraje "$(command -v etcd)" "$(command -v etcdctl)" /run/bin || exit 1
+cp "$(command -v etcd)" "$(command -v etcdctl)" /run/bin || exit 1
 cd /run || exit 1
 
 # ---- Helpers.
@@ -36,7 +37,7 @@ step() { echo "$(date +%T) $*"; }
 code() { curl -sm 20 -o /dev/null -w '%{http_code}' "$@"; }
 
 fail() {
-    tail -n 12 ./?/var/estoraje.log load.log command.log 2>/dev/null
+    tail -n 12 ./?/var/*.log load.log command.log 2>/dev/null
     echo "FAILED: $*"
     exit 1
 }
@@ -59,7 +60,9 @@ prints() {
 
 # block HEADING [NUMBER]
 # Print the first, or another, block of code under a heading of the README.
+# The file "used" lets us check in the end that no block has been left out.
 block() {
+    echo "$1 ${2-1}" >>used
     awk -v heading="$1" -v number="${2-1}" '
         /^```/ { is_code = !is_code; count += is_code; next }
         !is_code && sub(/^#+ /, "") { title = $0; count = 0 }
@@ -108,6 +111,12 @@ eventually page_shows "This node does not respond"
 run make start
 eventually page_shows "$complete"
 kill $browser
+
+for number in 1 2; do
+    step "The API, example $number"
+    run prints "$(block API $number | grep -v '^\$ ')" \
+        sh -ec "$(block API $number | sed -n 's/^\$ //p')"
+done
 
 # Each build has an empty local cache, as if it ran on another machine.
 step "A shared build cache"
@@ -167,78 +176,158 @@ done
 
 # ---- Machines. The first argument of most functions is a list of their names.
 
-# systemd does not run here, so this script stands in for it. It runs the unit's
-# ExecStart line, or for etcd does what Debian's unit does.
+# systemd does not run here, so this script stands in for it. It runs a unit's
+# command with the unit's environment, and obeys its rules for restarting.
 cat >bin/systemctl <<'END'
 #!/bin/sh
-for unit; do :; done
-state=/var/lib/$unit
-case $1 in stop | restart)
-    [ ! -e $state.pid ] || kill "$(cat $state.pid)"
-    while [ -e $state.pid ]; do sleep 0.05; done
-esac
-case $* in start* | restart* | 'enable --now'*)
-    [ ! -e $state.pid ] || exit 0
-    if [ $unit = etcd ]; then
-        command="env $(cat /etc/default/etcd) etcd"
-    else
-        command=$(sed -n 's/^ExecStart=//p' /etc/systemd/system/$unit.service)
-    fi
-    rm -f $state.status
-    ($command & echo $! >$state.pid; wait $!; echo $? >$state.status
-        rm $state.pid) </dev/null >>$state.log 2>&1 &
-    until [ -s $state.pid ] || [ -e $state.status ]; do sleep 0.05; done
-esac
+setting() {
+    cat /etc/systemd/system/$unit.service /etc/systemd/system/$unit.service.d/* \
+        2>/dev/null | sed -n "s/^$1=//p"
+}
+supervise() {
+    set -a
+    [ $unit != etcd ] || . /etc/default/etcd
+    for file in $(setting EnvironmentFile); do . $file; done
+    command=$(setting ExecStart)
+    while [ -e $state.wanted ]; do
+        sh -c "echo \$\$ >$state.pid; exec ${command:-$unit}"
+        status=$?
+        rm $state.pid
+        echo "exit code $status"
+        [ "$(setting Restart)" = on-failure ] || break
+        echo 0 $(setting RestartPreventExitStatus) | grep -qw $status && break
+        [ ! -e $state.wanted ] || sleep 1
+    done
+    rm -f $state.running
+}
+start() {
+    [ ! -e $state.running ] || return 0
+    touch $state.wanted $state.running
+    supervise </dev/null >>$state.log 2>&1 &
+}
+stop() {
+    rm -f $state.wanted
+    while [ -e $state.running ]; do
+        pid=$(cat $state.pid)
+        [ "$pid" = "${signalled-}" ] || kill $pid
+        signalled=$pid
+        sleep 0.05
+    done 2>/dev/null
+    return 0
+}
+action=$1
+shift
+[ "${1-}" != --now ] || action="$action now"
+for unit; do
+    case $unit in -*) continue ;; esac
+    state=/var/lib/$unit
+    case $action in
+    start | 'enable now') start ;;
+    stop | 'disable now') stop ;;
+    restart) stop; start ;;
+    is-active) [ -e $state.running ] || exit 3 ;;
+    kill) rm -f $state.wanted; kill -9 $(cat $state.pid); stop ;;
+    enable) ;;
+    *) exit 1 ;;
+    esac
+done
 END
-chmod +x bin/systemctl
-ln -s /bin/true bin/useradd
+cat >bin/systemd-run <<'END'
+#!/bin/sh
+unit=$(echo "$*" | sed 's/.*--unit \([^ ]*\).*/\1/')
+while [ ! -x "$1" ]; do shift; done
+echo "ExecStart=$*" >/etc/systemd/system/$unit.service
+systemctl start $unit
+END
+cat >bin/journalctl <<'END'
+#!/bin/sh
+[ "$1 $3" = "-u -n" ] && tail -n "$4" "/var/lib/$2.log"
+END
+
+# Only root exists in our namespace, and the packages are installed already.
+printf '#!/bin/sh\necho "$2:x:0:0::/:" >>/etc/passwd\n' >bin/useradd
+chmod +x bin/*
+ln -s /bin/true bin/apt-get
 
 host() { echo "10.0.0.$(echo "$1" | tr abcd 1234)"; }
-status_has() { curl -sm 5 "$(host "$1"):8000/_cluster_status" | grep -o "$2"; }
-start_etcd() { on "$1" "$(block "Three machines" 1)"; }
-start_node() { on "$1" "$(block "Three machines" 2)"; }
-restore_view() { on a "$(line 3 "Repairing etcd")"; }
+
+# enter MACHINE COMMANDS
+# Run commands in a new shell. As in a terminal, only the last status counts.
+enter() {
+    timeout 100 nsenter -m -n -t "$(cat "$1/pid")" bash -c "cd /run; $2"
+}
+
+# A sleeping process keeps each machine's namespaces alive.
+run ip link add switch up type bridge
+run ip address add 10.0.0.100/24 dev switch
+for name in a b c d; do
+    mkdir -p $name/var $name/bin $name/root
+    (cd $name && mkdir -p etc/default etc/systemd/system etc/cron.d \
+        etc/haproxy etc/prometheus var/estoraje)
+    cp -a /etc/alternatives $name/etc
+    unshare -nm sh -c 'echo $$ >$0/pid; exec sleep 3600' $name &
+    eventually test -s $name/pid
+    run ip link add to-$name master switch up type veth peer name eth0 netns $!
+    run enter $name "ip address add $(host $name)/24 dev eth0 &&
+        ip link set eth0 up && ip link set lo up && cd $name &&
+        mount --bind etc /etc && mount --bind bin /usr/local/bin &&
+        mount --bind root /root && mount -t tmpfs none /var &&
+        mkdir /var/lib /var/backups && mount --bind var /var/lib"
+done
+mkdir shared
+SHARED=/run/shared
+
+# ---- Helpers for the procedures.
+
+# Expect a line in the output of the previous command.
+has_printed() { grep -q "$1" command.log || fail "expected a line with $1"; }
 
 # on MACHINES COMMANDS
-# Run shell commands, which must succeed, on one machine after another.
-on() {
-    for machine in $1; do
-        run env NAME="$machine" HOST="$(host "$machine")" timeout 60 \
-            nsenter -m -n -t "$(cat "$machine/pid")" \
-            sh -ec "cd /run/$machine; $2"
-    done
+# Run commands, which must succeed, on one machine after another.
+on() { for machine in $1; do run enter "$machine" "$2"; done; }
+
+# follow MACHINES HEADING [NUMBER [VARIABLES]]
+follow() { on "$1" "${4-:}; $(block "$2" "${3-1}")"; }
+
+# refuses MACHINE HEADING NUMBER [VARIABLES]
+# Expect a block to fail, because this is the wrong situation for it.
+refuses() {
+    if enter "$1" "${4-:}; $(block "$2" "$3")" >command.log 2>&1; then
+        fail "block $3 of '$2' has not refused on $1"
+    fi
 }
 
-# Kill all processes on the machines at once, and empty their disks.
+has_logged() { enter "$1" 'journalctl -u estoraje -n 30' | grep "$2"; }
+
+# Expect the line that the README quotes under a heading, with any numbers.
+logs_quote() {
+    eventually has_logged "$1" "$(block "$2" | sed 's/[0-9][0-9]*/[0-9]*/g')"
+}
+
+crash() { on "$1" "systemctl kill -s KILL $2; systemctl stop $2"; }
+
+# Kill all processes on the machines, and empty their disks.
 destroy() {
-    for machine in $1; do
-        cat "$machine"/var/*.pid
-    done | xargs -r kill -9
-    on "$1" 'while ls /var/lib/*.pid; do sleep 0.1; done
-        rm -rf /var/lib/estoraje /var/lib/etcd'
+    crash "$1" "estoraje etcd"
+    on "$1" 'rm -rf /var/lib/estoraje/* /var/lib/etcd/estoraje'
 }
 
-# Lose machines with their members of etcd. Machine a has the newest view.
-destroy_and_rebuild_etcd() {
-    destroy "$1"
-    start_etcd "$1"
-    on "a b c" "$(line 1 "Repairing etcd")"
-    on "a b c" "$(line 2 "Repairing etcd")"
-    restore_view
-}
-
-# Succeed if these nodes are ready, and are all the nodes of the cluster.
-is_settled() {
-    for machine in $1; do
-        curl -fsm 5 "$(host "$machine"):8000/_ready" || return 1
-        status_has "$machine" '"moving":0,"etcd":true' || return 1
+# Follow steps 1 to 3 of "Installing", with each machine's name and address.
+prepare() {
+    for name in $1; do
+        follow "$name" Installing 1
+        on "$name" "$(block Installing 2 |
+            sed "s/^NAME=.*/NAME=$name/; s/^HOST=.*/HOST=$(host "$name")/")"
+        follow "$name" Installing 3
     done
-    [ "$(status_has a '"name":"."' | cut -c 9 | sort | xargs)" = "$1" ]
 }
 
+# Expect that these nodes form a healthy cluster, which has all keys.
 expect_all_keys() {
-    eventually is_settled "$1"
-    on "$1" 'curl -fsS --fail-early "$HOST:8000/key[1-300]"'
+    eventually prints "healthy: $1" enter a estoraje-check
+    for name in $1; do
+        run curl -fsS --fail-early "$(host "$name"):8000/key[1-300]"
+    done
 }
 
 # start_load URL
@@ -248,6 +337,7 @@ start_load() {
     while [ -e loading ]; do
         curl -fZ --no-progress-meter -m 20 -d value "$1/load[1-20]"
         curl -fZ --no-progress-meter -m 20 "$1/key[1-20]"
+        sleep 0.05
     done >/dev/null 2>load.log &
     load=$!
 }
@@ -258,64 +348,252 @@ stop_load() {
     [ ! -s load.log ] || fail "a request failed"
 }
 
-# A sleeping process keeps each machine's namespaces alive.
-run ip link add switch up type bridge
-run ip address add 10.0.0.100/24 dev switch
-for name in a b c d; do
-    mkdir -p $name/var $name/etc/default $name/etc/systemd/system
-    unshare -nm sh -c 'echo $$ >$0/pid; exec sleep 3600' $name &
-    eventually test -s $name/pid
-    run ip link add to-$name master switch up type veth peer name eth0 netns $!
-done
-on "a b c d" 'ip address add $HOST/24 dev eth0
-    ip link set eth0 up; ip link set lo up
-    mount --bind /run/$NAME/etc /etc; mount --bind /run/$NAME/var /var/lib
-    mount --bind /run/bin /usr/local/bin'
+# has_alert LABELS [PERIOD]
+has_alert() {
+    curl -fsS 10.0.0.1:9090/api/v1/query --data-urlencode \
+        "query=last_over_time(ALERTS{$1}[${2-2s}])" | grep alertname
+}
+
+# The test cannot wait for minutes, so Prometheus also gets a copy of each rule
+# that fires after two seconds. Its name begins with "Quick".
+fires() { eventually has_alert "alertname='Quick$1',alertstate='firing'"; }
+
+rebuild_etcd() {
+    follow "a b c" "Rebuilding etcd"
+    follow "a b c" Installing 4
+    follow "a b c" Installing 5
+}
+
+put_view_back() {
+    follow "$1" "Putting the view back" 2
+    has_printed '^view [1-9]'
+    eventually enter "$1" "$(block "Putting the view back" 3)"
+}
 
 # ---- The procedures.
 
-NODES="Restarting, adding, replacing and removing a node"
-BACKUP="Backing up and restoring"
+step Installing
+prepare "a b c"
+follow "a b c" Installing 4
 
-step "Three machines"
-start_etcd "a b c"
-start_node "a b c"
-on a '! command -v systemd-analyze ||
-    ! systemd-analyze verify estoraje.service 2>&1 | grep estoraje'
-eventually is_settled "a b c"
+# Machine c gets its address only after etcd and the node have failed.
+on c 'ip address flush dev eth0'
+follow "a b c" Installing 5
+follow "a b c" Installing 6
+eventually has_logged c "cannot listen"
+on c 'ip address add 10.0.0.3/24 dev eth0'
+run prints "$(line 2 Installing 7)" enter c "$(line 1 Installing 7 | cut -c 3-)"
 run curl -fsS --fail-early -d value '10.0.0.1:8000/key[1-300]'
 
-step "A rolling restart under load, behind haproxy"
-block "haproxy in front of three nodes" >haproxy.cfg
-haproxy -f haproxy.cfg >haproxy.log 2>&1 &
-eventually curl -f localhost:8080/_ready
-start_load localhost:8080
-on "a b c" "$(block "$NODES" 1)"
-stop_load
-run prints 2 grep -c 'ready on' c/var/estoraje.log
+step "Alerts and haproxy"
+follow a Alerts 1
+on a "cd /etc/prometheus
+    sed 's/alert: /&Quick/; s/for: .*/for: 2s/' estoraje.yml >quick.yml
+    echo 'global: {evaluation_interval: 500ms}
+$(block Alerts 2 | sed 's/15s/500ms/; s/estoraje.yml/&, quick.yml/')' >prometheus.yml
+    echo 'ExecStart=prometheus --config.file /etc/prometheus/prometheus.yml \
+        --storage.tsdb.path /var/lib/metrics' | tr -d '\\\\\n' \
+        >/etc/systemd/system/prometheus.service
+    echo 'ExecStart=haproxy -f /etc/haproxy/haproxy.cfg' \
+        >/etc/systemd/system/haproxy.service"
+follow a Alerts 3
+on a 'curl -fsS 10.0.0.1:8000/_metrics | promtool check metrics'
+on a "echo '$(block haproxy 1)' >>/etc/haproxy/haproxy.cfg"
+follow a haproxy 2
 
-step "An etcd that has been emptied, and a new node that starts too early"
+step "Restarting and upgrading under load, behind haproxy"
+eventually curl -f 10.0.0.1:9090/-/ready
+start_load 10.0.0.1:8080
+follow "a b" Restarting
+follow c Upgrading 1
+follow c Upgrading 2
+stop_load
+run has_alert "alertname!~'Quick.*',alertstate='pending'" 10m
+run prints "" has_alert "alertname!~'Quick.*',alertstate='firing'" 10m
+
+# One of three requests goes to the frozen node. curl exits with 28 if it hangs,
+# and a 503 would wrongly promise that the write has not been applied.
+step "A frozen node behind haproxy"
+on c 'kill -STOP $(pgrep -f "[-]name c ")'
+curl -sZm 20 --parallel-immediate -d x -w '%{exitcode} %{http_code}\n' \
+    -o /dev/null '10.0.0.1:8080/frozen[1-3]' >frozen 2>/dev/null
+run grep -v ' 20' frozen
+run prints "" grep -e '^28' -e 503 frozen
+
+step "A node is down, and so is its member of etcd"
+crash c "estoraje etcd"
+logs_quote a "A node is down"
+for alert in EstorajeNodeDown EstorajeDegraded EtcdMemberDown; do
+    fires $alert
+done
+refuses a Repairs 1
+has_printed "node c is Down"
+refuses a Restarting 1
+
+step "Backing up meanwhile, with cron's environment"
+follow "a b c" "Backing up" 1
+follow a "Backing up" 2
+on a 'env -i PATH=/usr/bin:/bin sh -c "$(cut -d " " -f 7- /etc/cron.d/estoraje-*)"'
+run prints 2 enter a 'ls /var/backups/estoraje | wc -l'
+refuses c "Backing up" 2
+run prints "" enter c 'ls /var/backups/estoraje'
+
+step "etcd is down"
+on b 'systemctl stop etcd'
+logs_quote a "etcd is down"
+fires EstorajeCannotUseEtcd
+follow "b c" "etcd is down" 2
+follow c "A node is down" 2
+
+step "Adding a machine, and removing it"
+prepare d
 start_load 10.0.0.2:8000
-on a 'etcdctl del estoraje/view'
-eventually status_has a '"etcd":false'
-start_node d
-eventually status_has d '"name":"d"'
-run prints 503 code 10.0.0.4:8000/key1
-on d 'systemctl stop estoraje'
-restore_view
-on d 'rm -r /var/lib/estoraje; systemctl start estoraje'
+follow d "Adding a machine"
 expect_all_keys "a b c d"
-
-step "Removing a running node, adding it again, and removing it when it is dead"
-on d "$(block "$NODES" 2)"
-eventually grep -x 0 d/var/estoraje.status
+follow a "Removing a machine" 1 NODE=d
+eventually enter d '! systemctl is-active estoraje'
+follow d "Removing a machine" 2
 expect_all_keys "a b c"
-start_node d
-expect_all_keys "a b c d"
 stop_load
-destroy d
-on a "$(line 1 "$NODES" 2)"
+
+step "Restoring a backup"
+run prints 201 code -d value 10.0.0.1:8000/later
+backup='BACKUP=$(ls -d /var/backups/estoraje/a-* | tail -n 1)'
+refuses a "Restoring a backup" 2 "$backup"
+refuses a "Restoring a backup" 3
+follow "a b c" "Restoring a backup" 1
+follow a "Restoring a backup" 2 "$backup"
+follow a "Restoring a backup" 3
+follow "a b c" "Restoring a backup" 4
+follow b "Restoring a backup" 5
 expect_all_keys "a b c"
+run prints 404 code 10.0.0.1:8000/later
+
+step "Stopping the whole cluster, and starting it without the last machine"
+WHOLE="Stopping and starting the whole cluster"
+follow "a b c" "$WHOLE" 1
+follow "a b c" "$WHOLE" 2
+follow "a b" "$WHOLE" 3
+eventually curl -fsS --fail-early '10.0.0.1:8000/key[1-300]'
+
+step "Replacing that machine, with its member of etcd"
+MEMBER="Replacing a member of etcd"
+destroy c
+follow c "$MEMBER" 1
+id=$(grep ', c, ' command.log | cut -d , -f 1)
+eventually enter c "ID=$id; $(block "$MEMBER" 2)"
+follow c Installing 4
+eventually enter c "$(block "$MEMBER" 3)"
+follow c "$MEMBER" 4
+follow c "Replacing a machine"
+refuses c "$MEMBER" 3
+expect_all_keys "a b c"
+
+# Node b retires, so that the chains have only a and c when c is killed.
+NEEDS="A partition needs a node that is down"
+step "$NEEDS"
+on b 'systemctl stop estoraje'
+crash c estoraje
+logs_quote a "$NEEDS"
+fires EstorajeUnavailable
+eventually sh -c 'curl -s 10.0.0.1:8080/_ready | grep "needs a replica"'
+run prints 200 code 10.0.0.1:8080/_health
+on a 'systemctl stop estoraje'
+on "a b" 'systemctl start estoraje'
+refuses a "$NEEDS" 2 NODE=a
+eventually enter a "NODE=c; $(block "$NEEDS" 2)"
+on a 'estoraje-check 60'
+follow a "$NEEDS" 3
+run curl -fsS --fail-early '10.0.0.2:8000/key[1-300]'
+
+step "A disk is full"
+on c 'mount -t tmpfs -o size=8m none /var/lib/estoraje; systemctl start estoraje'
+expect_all_keys "a b c"
+on c 'head -c 7M /dev/zero >/var/lib/estoraje/junk'
+logs_quote a "A disk is full"
+fires EstorajeDiskFull
+follow c "A disk is full" 2
+run prints 507 code -d x 10.0.0.1:8000/more
+on c 'systemctl stop estoraje; umount /var/lib/estoraje'
+follow a "A disk is full" 3
+has_printed 201
+
+step "Emptying a node"
+follow c "Emptying a node"
+expect_all_keys "a b c"
+
+# Damage the newest record of key1.
+corrupt() {
+    run curl -f -d "$2" 10.0.0.1:8000/key1
+    on "$1" 'systemctl stop estoraje'
+    log=$(enter c "cd /var/lib/estoraje; grep -l key1$2 *.log")
+    on "$1" "sed -i s/key1$2/key1XXX/ /var/lib/estoraje/$log"
+}
+
+step "A log is corrupt"
+corrupt c one
+on c 'systemctl start estoraje'
+logs_quote c "A log is corrupt"
+follow c "A log is corrupt" 2 "LOG=$log"
+
+ALL="All replicas of a log are corrupt"
+step "$ALL"
+corrupt "a b c" two
+follow "a b c" "$ALL" 1 "LOG=$log"
+has_printed '^[1-9][0-9]* bytes follow'
+on a "cp /var/lib/estoraje/$log $SHARED"
+on "a b c" "cp $SHARED/$log /root"
+follow "a b c" "$ALL" 2 "LOG=$log"
+on "a b c" 'systemctl start estoraje'
+expect_all_keys "a b c"
+run prints one curl -s 10.0.0.3:8000/key1
+
+step "Losing two machines, rebuilding etcd, and putting the view back"
+refuses a "Rebuilding etcd" 1
+destroy "b c"
+rebuild_etcd
+logs_quote a "Putting the view back"
+put_view_back a
+follow "b c" "Putting the view back" 4
+expect_all_keys "a b c"
+
+# Node a retires and misses a write. Then b and c lose their disks.
+LOST="A partition has lost all replicas"
+step "$LOST"
+on a 'systemctl stop estoraje'
+eventually prints 204 code -d new 10.0.0.2:8000/key1
+crash "b c" estoraje
+on "b c" 'rm -r /var/lib/estoraje/*; systemctl start estoraje'
+on a "cp /var/lib/estoraje/*.log $SHARED; systemctl start estoraje"
+logs_quote b "$LOST"
+on "b c" "mkdir /root/rescue; cp $SHARED/*.log /root/rescue"
+follow "b c" "$LOST" 2
+on "b c" 'systemctl start estoraje'
+follow b "$LOST" 3
+expect_all_keys "a b c"
+run prints one curl -s 10.0.0.3:8000/key1
+
+# A standalone node stands for the new cluster.
+step "Moving to another data format"
+on d 'systemd-run --unit new /usr/local/bin/estoraje -host 10.0.0.4 \
+    -dataPath /var/lib/new'
+run curl -f -d odd -H 'TTL: 900' -H 'Content-Type: a/b; c' 10.0.0.1:8000/%3F%20/
+eventually curl -f 10.0.0.4:8000/_ready
+follow d "Moving to another data format" 1 'OLD=10.0.0.1:8000 NEW=10.0.0.4:8000'
+run curl -fsS --fail-early '10.0.0.4:8000/key[1-300]'
+curl -s -w ' %{content_type} %header{ttl}' 10.0.0.4:8000/%3F%20/ >copied
+run grep -x 'odd a/b; c [89][0-9][0-9]' copied
+
+# No disk is slow here, so promtool gets the values that such a node reports.
+step "The alert for a slow disk"
+on a "curl -fsS 10.0.0.1:8000/_metrics | grep '^estoraje_disk_slow 0' &&
+    promtool test rules <(echo '{rule_files: [/etc/prometheus/estoraje.yml],
+    tests: [{interval: 1m,
+        input_series: [{series: estoraje_disk_slow, values: 0 1 0 1 0 1 0}],
+        promql_expr_test: [{eval_time: 5m, exp_samples: [{value: 1}],
+            expr: \"count(ALERTS{alertstate=~\\\"firing\\\"})\"}]}]}')"
+
+# ---- What is left.
 
 step "The waits behind nginx have run out without an error"
 eventually grep 'config?wait.*" 304 ' access.log
@@ -328,70 +606,11 @@ run curl -f -X DELETE localhost:8001/lock
 eventually test -e got-lock
 run make stop
 
-for lost in c "b c"; do
-    step "Replacing machines, with their members of etcd: $lost"
-    destroy_and_rebuild_etcd "$lost"
-    start_node "$lost"
-    expect_all_keys "a b c"
-done
-
-# The cluster moves on after the backup: a key is written, and a node joins.
-step "$BACKUP"
-start_load 10.0.0.2:8000
-view=$(status_has a '"view":[0-9]*,')
-on "a b c" "$(block "$BACKUP" 1)"
-run status_has a "$view"
-stop_load
-run prints 201 code -d value 10.0.0.1:8000/later
-start_node d
-expect_all_keys "a b c d"
-destroy d
-for number in $(seq "$(block "$BACKUP" 2 | wc -l)"); do
-    on "a b c" "$(line "$number" "$BACKUP" 2)"
-done
-expect_all_keys "a b c"
-run prints 404 code 10.0.0.1:8000/later
-
-step "An etcd that has gone back to an old view"
-on a 'etcdctl put estoraje/view <backup/view'
-eventually status_has a '"etcd":false'
-restore_view
-expect_all_keys "a b c"
-
-step "A corrupt log"
-on c 'systemctl stop estoraje'
-log=$(grep -l key1value c/var/estoraje/*.log)
-run sed -i s/key1value/key1VALUE/ "$log"
-on c 'systemctl start estoraje'
-eventually grep -x 1 c/var/estoraje.status
-run grep "${log#c/var/} is corrupt" c/var/estoraje.log
-on c "mv /run/$log .; systemctl start estoraje"
-expect_all_keys "a b c"
-run grep key1value "$log"
-
-# Node a is evicted and misses a write. Then b and c are lost, but not before a
-# has returned and learned the newest view.
-step "Losing all replicas, with an older copy on an evicted node"
-on a 'systemctl stop estoraje'
-eventually prints 204 code -d new 10.0.0.2:8000/key1
-on "b c" 'kill -9 $(cat /var/lib/estoraje.pid)'
-on a 'systemctl start estoraje'
-eventually status_has a '"view"'
-destroy_and_rebuild_etcd "b c"
-on "b c" 'mkdir /var/lib/estoraje; cp ../a/var/estoraje/*.log /var/lib/estoraje'
-start_node "b c"
-on a "$(block "Repairing nodes")"
-expect_all_keys "a b c"
-run prints value curl -s 10.0.0.3:8000/key1
-eventually test ! -e a/var/estoraje/accept-loss
-
-step "Losing all replicas, without any copy"
-on "a b c" 'systemctl stop estoraje; rm -r /var/lib/estoraje'
-on "a b c" 'systemctl start estoraje'
-eventually status_has c '"view"'
-run prints 503 code 10.0.0.3:8000/key1
-on c "$(block "Repairing nodes")"
-eventually is_settled "a b c"
-run prints 404 code 10.0.0.1:8000/key1
+# The first exception is a picture, and the second one takes minutes.
+step "No block of the README has been left out"
+printf '%s\n' "How it works 1" "Performance 1" >>used
+awk '/^```/ && (is_code = !is_code) { print title, ++count }
+    !is_code && sub(/^#+ /, "") { title = $0; count = 0 }' README.md >blocks
+run prints "" grep -vxFf used blocks
 
 step "Everything in the README works as it is written."
