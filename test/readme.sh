@@ -37,7 +37,7 @@ step() { echo "$(date +%T) $*"; }
 code() { curl -sm 20 -o /dev/null -w '%{http_code}' "$@"; }
 
 fail() {
-    tail -n 12 ./?/var/*.log load.log command.log 2>/dev/null
+    tail -n 12 ./?/var/estoraje*.log load.log command.log 2>/dev/null
     echo "FAILED: $*"
     exit 1
 }
@@ -235,7 +235,7 @@ END
 cat >bin/systemd-run <<'END'
 #!/bin/sh
 unit=$(echo "$*" | sed 's/.*--unit \([^ ]*\).*/\1/')
-while [ ! -x "$1" ]; do shift; done
+while [ "${1#/}" = "$1" ]; do shift; done
 echo "ExecStart=$*" >/etc/systemd/system/$unit.service
 systemctl start $unit
 END
