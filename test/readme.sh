@@ -80,6 +80,9 @@ for function in $functions; do
     run grep "^[a-z].*[ *]${function%)}" estoraje.c ring.c
 done
 
+step "The story is the one that make test checks"
+run prints "$(block "Learning from it")" cat test/stories/03-isolated.txt
+
 # ---- The quick start and the recipes.
 
 step "The quick start, watched in Chromium"
