@@ -170,6 +170,27 @@ TEST_CASE(hot_key_does_not_fill_a_small_disk) {
     overload_finish();
 }
 
+/* The flooded log always has uncommitted records, but its keys must expire. */
+TEST_CASE(keys_expire_during_a_flood_of_their_partition) {
+    cluster_create();
+    overload_start("", BUSY, "slow-disk");
+    struct neighbors neighbors = neighbors_create();
+    char *read = text("HEAD %s", neighbors.keys[0]);
+
+    MUST("head -c %zu /dev/zero >value", MIB);
+    http_expect(a->port, text("PUT %s", neighbors.keys[0]), "TTL: 1\r\n", "x",
+                204);
+    pid_t writers = process_start(
+        "exec curl -s --noproxy '*' -Z --parallel-max 8 --parallel-immediate -H Expect:"
+        " -T value '127.0.0.1:%d%s?[1-400]' >curl.log 2>&1",
+        a->port, neighbors.keys[1]);
+    WAIT_UNTIL(http_status(a->port, read, NULL) == 404);
+    assert_true(process_is_running(writers));
+    kill(writers, SIGKILL);
+    process_wait(writers);
+    overload_finish();
+}
+
 /* Send a write on each of a few connections, and reset them all before most of
  * them have their response. */
 static void writes_abandon(const struct node *node, const char *key,
