@@ -180,10 +180,11 @@ TEST_CASE(keys_expire_during_a_flood_of_their_partition) {
     MUST("head -c %zu /dev/zero >value", MIB);
     http_expect(a->port, text("PUT %s", neighbors.keys[0]), "TTL: 1\r\n", "x",
                 204);
-    pid_t writers = process_start(
-        "exec curl -s --noproxy '*' -Z --parallel-max 8 --parallel-immediate -H Expect:"
-        " -T value '127.0.0.1:%d%s?[1-400]' >curl.log 2>&1",
-        a->port, neighbors.keys[1]);
+    pid_t writers =
+        process_start("exec curl -s --noproxy '*' -Z --parallel-max 8 "
+                      "--parallel-immediate -H Expect:"
+                      " -T value '127.0.0.1:%d%s?[1-400]' >curl.log 2>&1",
+                      a->port, neighbors.keys[1]);
     WAIT_UNTIL(http_status(a->port, read, NULL) == 404);
     assert_true(process_is_running(writers));
     kill(writers, SIGKILL);
