@@ -192,6 +192,30 @@ TEST_CASE(keys_expire_during_a_flood_of_their_partition) {
     overload_finish();
 }
 
+/* One partition is larger than the disk of c. If c went on fetching that log,
+ * it would have to exit, and would do so again after every restart. */
+TEST_CASE(node_stops_catching_up_before_its_disk_is_full) {
+    enum { DISK_MIB = 96 };
+
+    cluster_create();
+    node_limit_disk(c, DISK_MIB);
+    a->prefix = b->prefix = PLAIN_SERVER;
+    cluster_add("ab");
+    struct neighbors neighbors = neighbors_create();
+    char *value = repeated('v', 3 * MIB + MIB / 2);
+    for (int i = 0; i < LARGE_VALUES; i++)
+        put(a, neighbors.keys[i], value);
+
+    c->can_have_faults = true;
+    node_fault(c, "slow-disk", true);
+    cluster_spawn("c");
+
+    /* The disk fills, and has room again when c has given up the copy. */
+    WAIT_UNTIL(node_logged(c, "no longer causes 507") > 0 ||
+               !process_is_running(c->pid));
+    expect_read(c, neighbors.keys[0], value);
+}
+
 /* Send a write on each of a few connections, and reset them all before most of
  * them have their response. */
 static void writes_abandon(const struct node *node, const char *key,
