@@ -422,7 +422,8 @@ static uint32_t take_type(const struct partition *p, int slot) {
         return type % 2 == 0 ? MESSAGE_APPEND : MESSAGE_STORED;
     if (p->successor.state == OUTFLOW_IDLE)
         return MESSAGE_FETCH;
-    return p->successor.state == OUTFLOW_MISMATCHED ? MESSAGE_COPY : MESSAGE_ACK;
+    return p->successor.state == OUTFLOW_MISMATCHED ? MESSAGE_COPY
+                                                    : MESSAGE_ACK;
 }
 
 /* Return a message about a key, and fill in its body. */

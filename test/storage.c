@@ -246,8 +246,7 @@ TEST_CASE(files_in_another_format_are_not_called_corrupt) {
     directory_copy("a", "intact");
     for (size_t i = 0; i < COUNT(paths); i++) {
         directory_copy("intact", "a");
-        shell("printf 'sum!\\177' | dd of=%s conv=notrunc 2>dd.log",
-              paths[i]);
+        shell("printf 'sum!\\177' | dd of=%s conv=notrunc 2>dd.log", paths[i]);
         expect_refusal(node, paths[i]);
         assert_int_equal(node_logged(node, "in data format"), 1);
         assert_int_equal(node_logged(node, "corrupt"), 0);
