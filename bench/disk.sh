@@ -136,13 +136,16 @@ start_node_3() {
 }
 
 # The new node must write all logs, which the other two must read from disk.
+# Starting takes two seconds, and each log a few syncs, whatever their size. So
+# the row with many logs has twice the data, or it would mostly measure that.
 case_disk_join() {
     for partitions in 32 2; do
-        start_with_data 2 $partitions "$DISK_MIB"
+        mib=$((partitions == 32 ? 2 * DISK_MIB : DISK_MIB))
+        start_with_data 2 $partitions $mib
         bytes=$(metric log_bytes)
         forget_logs
         observe start_node_3
-        print_disk_row "Joining, $DISK_MIB MiB in $partitions logs" "$bytes"
+        print_disk_row "Joining, $mib MiB in $partitions logs" "$bytes"
     done
 }
 
