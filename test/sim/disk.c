@@ -95,6 +95,12 @@ size_t disk_used(const struct machine *m) {
     return used;
 }
 
+/* Return the size of a file, or 0 if it does not exist. */
+size_t disk_file_size(const struct disk *disk, const char *name) {
+    const struct file *file = entry_named(disk, name)->cached;
+    return file != NULL ? file->cached.size : 0;
+}
+
 /* Return the bytes that this machine's disk can still take. */
 static size_t free_space(void) {
     const struct disk *disk = &this_machine->disk;

@@ -4,7 +4,7 @@
  * Nothing is broken in these runs, so the cluster may only get slower. A run
  * fails if a node is evicted, retires as unfit or exits, if a request fails, or
  * if the work does not finish. The usual clients go on with small values, and
- * must not wait for long.
+ * must not wait for long, unless the overload consists of small values too.
  *
  * build.sh makes the limits on the disk's queue about 4,000 times smaller, so
  * SLOW_DISK stands for 60 MB/s, and 75 kB in a log for 300 MB.
@@ -16,22 +16,27 @@
 #define HEAVY_KEYS     120
 #define HEAVY_PATIENCE (40 * SECOND)
 #define LIGHT_PATIENCE (2 * SECOND)
+#define BURST_PATIENCE (5 * SECOND)
+#define SMALL_VALUE    54 /* It is "small" for the server, even with a key. */
+#define LEARNING_MAX   2  /* It is the same in build.sh. */
 
-static int value_len;                /* All heavy values have this length. */
+static int value_len;                /* The usual length of a heavy value. */
 static bool has_value[HEAVY_KEYS];   /* The heavy keys are k0, k1 and so on. */
 static int key_count;                /* The keys before this one are in use. */
 static int crowd_size;               /* So many heavy clients are at work. */
 static int64_t crowd_until;          /* They begin no request after this. */
 static struct machine *crowded_node; /* If it is NULL, they use any node. */
+static int growing_len;              /* The length of the value of k1. */
 static int64_t overloaded_at;
-static bool may_run_full; /* A write may get 507. */
+static bool may_run_full;  /* A write may get 507. */
+static bool may_delay_all; /* The usual clients may run out of patience. */
 
 /* Check the response to one of the usual clients. */
 void overload_check_response(const struct operation *op) {
     bool is_refused = may_run_full && op->status == 507;
     bool is_one_step = op->method != LIST && !op->waits;
 
-    if (op->began_at < overloaded_at)
+    if (op->began_at < overloaded_at || may_delay_all)
         return;
     if ((op->status == 0 || op->status >= 500) && !is_refused)
         fail("the light request #%d has got %d", op->id, op->status);
@@ -59,15 +64,21 @@ static struct machine *choose_node(void) {
     return crowded_node != NULL ? crowded_node : random_running_machine(NULL);
 }
 
-static void put(struct machine *m, int key) {
+static void put_with_len(struct machine *m, int key, int len) {
     char rest[VALUE_MAX + 32] = "";
-    int len = sprintf(rest, "Content-Length: %d\r\n\r\n", value_len);
+    int header_len = sprintf(rest, "Content-Length: %d\r\n\r\n", len);
 
-    memset(rest + len, 'v', (size_t)value_len);
+    memset(rest + header_len, 'v', (size_t)len);
     if (call(m, "PUT", key, "", rest) != 507)
         has_value[key] = true;
     else
         sleep_for(random_time(SECOND));
+    if (m->disk.busy_until > now + 2 * SECOND)
+        fail("%c has queued too much for its disk", m->name);
+}
+
+static void put(struct machine *m, int key) {
+    put_with_len(m, key, value_len);
 }
 
 static void delete_key(int key) {
@@ -83,6 +94,11 @@ static void put_hot_key(void) {
     put(choose_node(), 0);
 }
 
+static void put_growing_key(void) {
+    put_with_len(random_running_machine(crowded_node), 1, ++growing_len);
+    sleep_for(100 * MS);
+}
+
 static void get_any_key(void) {
     call(choose_node(), "GET", random_below(key_count), "", "\r\n");
 }
@@ -95,16 +111,19 @@ static void await_hot_key(void) {
 static void (*crowd_action)(void);
 
 static void *crowd_main(void *unused) {
+    void (*action)(void) = crowd_action;
+
     do
-        crowd_action();
+        action();
     while (now < crowd_until);
     crowd_size--;
     return unused;
 }
 
-/* Start `size` clients, each of which repeats an action for some time. */
+/* Start `size` clients, each of which repeats an action. After `duration`, they
+ * stop, and so do all that were started before. */
 static void crowd_start(int size, void (*action)(void), int64_t duration) {
-    crowd_size = size;
+    crowd_size += size;
     crowd_action = action;
     crowd_until = now + duration;
     for (int i = 0; i < size; i++) {
@@ -116,6 +135,16 @@ static void crowd_start(int size, void (*action)(void), int64_t duration) {
 static void crowd_await(void) {
     while (crowd_size > 0)
         sleep_for(100 * MS);
+}
+
+static int burst_size; /* So many writes of a burst are under way. */
+
+static void *burst_main(void *unused) {
+    int key = HEAVY_KEYS - 1;
+
+    put_with_len(random_running_machine(crowded_node), key, SMALL_VALUE);
+    burst_size--;
+    return unused;
 }
 
 /* Write the first `total` keys. This is quick while nothing is slow yet. */
@@ -159,13 +188,34 @@ static void check_keys(struct machine *m) {
     }
 }
 
+static int count_learners(void) {
+    int total = 0;
+
+    for (int partition = 0; partition < CHAINS; partition++)
+        if (newest.chains[partition].learner != '\0')
+            total++;
+    return total;
+}
+
+/* Return the size of a partition's "log", or of its draft, which is "copy". */
+static size_t file_size(struct machine *m, int partition, const char *suffix) {
+    char name[16];
+
+    sprintf(name, "%02d.%s", partition, suffix);
+    return disk_file_size(&m->disk, name);
+}
+
 /* ---- The overloads. */
 
-/* A node joins, and its disk needs seconds for each log. */
+/* A node joins, and its disk needs seconds for each log. A chain with a learner
+ * is not compacted, so the node must not enlist in all chains at once. */
 static void join_with_large_logs(void) {
     fill(90, VALUE_MAX);
     settings.disk_speed = SLOW_DISK;
     struct machine *m = operator_add_node();
+    for (int64_t end = now + 2 * SECOND; now < end; wait_until(end))
+        if (count_learners() > LEARNING_MAX)
+            fail("%c catches up in too many chains at a time", m->name);
     operator_await_convergence();
     check_keys(m);
 }
@@ -193,7 +243,8 @@ static void compact_large_logs(void) {
     check_keys(choose_node());
 }
 
-/* Clients write new keys faster than the disks can take them. */
+/* Clients write new keys faster than the disks can take them. On a standalone
+ * node with -sync second, only the limit on its own backlog holds them back. */
 static void flood_of_writes(void) {
     value_len = (int)PICK(500, VALUE_MAX);
     settings.disk_speed = SLOW_DISK;
@@ -213,13 +264,89 @@ static void hot_key(void) {
     await_compaction();
 }
 
-/* Clients read values that are not in the cache. */
-static void cold_reads(void) {
+/* Clients overwrite one key while the disks need seconds to compact its log.
+ * That garbage must not go into the draft. The clients stop before the draft is
+ * complete, because a draft that has caught up does take every new record. */
+static void hot_key_in_large_log(void) {
+    struct machine *m = choose_node();
+    size_t live_bytes[CHAINS];
+
+    fill(90, VALUE_MAX);
+    for (int partition = 0; partition < CHAINS; partition++)
+        live_bytes[partition] = file_size(m, partition, "log");
+    value_len = 500;
+    settings.disk_speed = SLOW_DISK;
+    crowd_start(4, put_hot_key, 12 * SECOND);
+
+    for (int64_t end = now + 15 * SECOND; now < end; sleep_for(20 * MS)) {
+        for (int partition = 0; partition < CHAINS; partition++) {
+            size_t draft_bytes = file_size(m, partition, "copy");
+
+            if (draft_bytes > live_bytes[partition] * 2 / 3)
+                crowd_until = now;
+            if (draft_bytes > live_bytes[partition] + 4000)
+                fail("%c copies new garbage into its draft", m->name);
+        }
+    }
+    crowd_await();
+}
+
+/* Small values never wait for the window, so there are more of them on their
+ * way than a link can carry within the timeout of a request. */
+static void slow_commits(void) {
+    may_delay_all = true;
+    value_len = SMALL_VALUE;
+    settings.link_speed = SLOW_LINK / 2;
+    crowd_start(200, put_hot_key, 0);
+    crowd_await();
+}
+
+/* A client reads a large value through a node whose memory is taken by uploads.
+ * Whenever the read has its turn, the value has grown. */
+static void growing_value(void) {
+    crowded_node = choose_node();
+    value_len = VALUE_MAX;
+    growing_len = 600;
+    put_growing_key();
+    settings.disk_speed = 3 * SLOW_DISK;
+    crowd_start(1, put_growing_key, 2 * HEAVY_PATIENCE);
+    crowd_start(40, put_hot_key, 2 * HEAVY_PATIENCE);
+    if (call(crowded_node, "GET", 1, "", "\r\n") != 200)
+        fail("a read has missed the growing value");
+    crowd_until = now;
+    crowd_await();
+}
+
+/* Start clients that read values which are not in the cache of their node. */
+static void cold_reads_start(int64_t duration) {
     fill(10, 400);
     settings.disk_speed = 3 * SLOW_DISK; /* One read takes 12 ms. */
     crowded_node = choose_node();
     disk_drop_cache(&crowded_node->disk);
-    crowd_start(150, get_any_key, 2 * SECOND);
+    crowd_start(150, get_any_key, duration);
+}
+
+static void cold_reads(void) {
+    cold_reads_start(2 * SECOND);
+    crowd_await();
+}
+
+/* Cold reads make each iteration of a node's event loop slow. The node must
+ * still pass on a burst of writes in a few iterations. */
+static void writes_through_busy_node(void) {
+    settings.window = 100000;
+    cold_reads_start(HEAVY_PATIENCE);
+    int64_t began_at = now;
+
+    may_delay_all = true;
+    burst_size = 200;
+    for (int i = 0; i < burst_size; i++)
+        fiber_spawn(OUTSIDE, burst_main, NULL);
+    while (burst_size > 0)
+        sleep_for(10 * MS);
+    if (now > began_at + BURST_PATIENCE)
+        fail("%c holds up its chains while it is busy", crowded_node->name);
+    crowd_until = now;
     crowd_await();
 }
 
@@ -266,8 +393,13 @@ static const struct overload {
     {"a join with large logs", join_with_large_logs, 3},
     {"a compaction of large logs", compact_large_logs, 3},
     {"a flood of writes", flood_of_writes, 3},
+    {"a flood on a standalone node", flood_of_writes, 1},
     {"a hot key", hot_key, 3},
+    {"a hot key in a large log", hot_key_in_large_log, 3},
+    {"slow commits", slow_commits, 3},
+    {"a growing value", growing_value, 3},
     {"cold reads", cold_reads, 3},
+    {"writes through a busy node", writes_through_busy_node, 3},
     {"uploads to a small disk", uploads_to_small_disk, 3},
     {"a herd", herd, 4},
 };
@@ -278,6 +410,7 @@ void overload_run(void) {
 
     count("overloads", overload->name);
     settings.node_count = overload->node_count;
+    settings.is_standalone = overload->node_count == 1;
     settings.network_delay = PICK(300, 3000);
     settings.sync_delay = PICK(1, 20) * MS;
     settings.window = 600;

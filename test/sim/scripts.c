@@ -183,6 +183,22 @@ static void late_decommission(void) {
         fail("the wrong node is decommissioned: %s", view_text(&newest));
 }
 
+/* The link between B and C stalls while etcd is down. A still has its leases,
+ * so it sees no sign of a failure. If it is the head, its write can never be
+ * committed, but the client must get a response after about a minute. */
+static void stall_without_sign(void) {
+    struct machine *a = choose_victim();
+    struct machine *b = choose_victim(), *c = choose_victim();
+    int64_t until = now + 70 * SECOND;
+
+    settings.think_time = 60 * SECOND; /* Few writes may stay undecided. */
+    fault_inject("etcd down", machines, NULL, until);
+    fault_inject("link stalled", b, c, until);
+    if (http_call(a, "PUT /k", "Content-Length: 1\r\n\r\nv", until - now) == 0)
+        fail("a write in a chain that is stuck does not end");
+    sleep_for(until - now);
+}
+
 static const struct script {
     const char *name;
     void (*run)(void);
@@ -197,6 +213,7 @@ static const struct script {
     {"a refill from the last copy", refill_from_last_copy, 3},
     {"a corrupt marker", corrupt_marker, 3},
     {"a late decommission", late_decommission, 4},
+    {"a stall without a sign", stall_without_sign, 3},
 };
 
 void script_run(void) {
