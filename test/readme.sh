@@ -14,7 +14,7 @@ PATH=$PATH:/usr/sbin:/sbin
 if [ $$ != 1 ]; then
     test/need.sh etcdctl:etcd-client ip:iproute2 haproxy:haproxy nginx:nginx \
         ccache:ccache chromium:chromium jq:jq promtool:prometheus \
-        logger:bsdutils pgrep:procps || exit 1
+        logger:bsdutils pgrep:procps nft:nftables || exit 1
     isolate="unshare -rnmpf --kill-child --mount-proc"
     if ! error=$($isolate ip link add switch type bridge 2>&1); then
         echo "Skipped: this user cannot create namespaces ($error)."
@@ -218,6 +218,10 @@ stop() {
     done 2>/dev/null
     return 0
 }
+if [ $1 = reboot ]; then
+    ip link set eth0 down && sleep 4 && ip link set eth0 up
+    exec systemctl start estoraje
+fi
 action=$1
 shift
 [ "${1-}" != --now ] || action="$action now"
@@ -244,6 +248,10 @@ systemctl start $unit
 END
 cat >bin/journalctl <<'END'
 #!/bin/sh
+if [ "$1 $2" = "_SYSTEMD_UNIT=estoraje.service -n" ]; then
+    grep -v '^exit code' /var/lib/estoraje.log | tail -n "$3"
+    exit
+fi
 [ "$1 $3" = "-u -n" ] && tail -n "$4" "/var/lib/$2.log"
 END
 
@@ -327,7 +335,8 @@ prepare() {
 
 # Expect that these nodes form a healthy cluster, which has all keys.
 expect_all_keys() {
-    eventually prints "healthy: $1" enter a estoraje-check
+    nodes=$(for name in $1; do printf ' %s' "$name=$(host "$name"):8000"; done)
+    eventually prints "healthy:$nodes" enter a 'estoraje-check | tail -n 1'
     for name in $1; do
         run curl -fsS --fail-early "$(host "$name"):8000/key[1-300]"
     done
@@ -385,7 +394,8 @@ follow "a b c" Installing 5
 follow "a b c" Installing 6
 eventually has_logged c "cannot listen"
 on c 'ip address add 10.0.0.3/24 dev eth0'
-run prints "$(line 2 Installing 7)" enter c "$(line 1 Installing 7 | cut -c 3-)"
+run prints "$(block Installing 7 | sed 1d)" \
+    enter c "$(line 1 Installing 7 | cut -c 3-)"
 run curl -fsS --fail-early -d value '10.0.0.1:8000/key[1-300]'
 
 step "Alerts and haproxy"
@@ -407,7 +417,9 @@ follow a haproxy 2
 step "Restarting and upgrading under load, behind haproxy"
 eventually curl -f 10.0.0.1:9090/-/ready
 start_load 10.0.0.1:8080
-follow "a b" Restarting
+follow a Restarting
+follow b Restarting 2
+on b 'estoraje-check 60'
 follow c Upgrading 1
 follow c Upgrading 2
 stop_load
@@ -430,26 +442,90 @@ for alert in EstorajeNodeDown EstorajeDegraded EtcdMemberDown; do
     fires $alert
 done
 refuses a Repairs 1
-has_printed "node c is Down"
+has_printed "^clients are served by 10.0.0.1:8000 10.0.0.2:8000$"
+has_printed "node c is Down at 10.0.0.3"
+refuses c Repairs 1
+has_printed "^clients are served by 10.0.0.1:8000 10.0.0.2:8000$"
+has_printed "^this node does not answer, and last logged: ."
+run prints 0 enter c 'estoraje-check 2>&1 | grep -c curl'
 refuses a Restarting 1
+refuses a Restarting 2
+NEEDS="A partition needs a node that is down"
+refuses a "$NEEDS" 2 NODE=c
+has_printed '^200 .*10.0.0.2:8000/_ready'
 
 step "Backing up meanwhile, with cron's environment"
 follow "a b c" "Backing up" 1
+on a 'mkdir -p /var/lib/prometheus/node-exporter'
 follow a "Backing up" 2
 on a 'env -i PATH=/usr/bin:/bin sh -c "$(cut -d " " -f 7- /etc/cron.d/estoraje-*)"'
 run prints 2 enter a 'ls /var/backups/estoraje | wc -l'
 refuses c "Backing up" 2
 run prints "" enter c 'ls /var/backups/estoraje'
 
+step "The alert for an old backup"
+on a "read -r metric time </var/lib/prometheus/node-exporter/estoraje.prom &&
+    [ \$time -ge $(($(date +%s) - 300)) ] &&
+    promtool test rules <(echo '{rule_files: [/etc/prometheus/estoraje.yml],
+    tests: [{interval: 1m, input_series: [{series: '\$metric', values: 0x1700}],
+        promql_expr_test: [{eval_time: 25h, expr: ALERTS},
+            {eval_time: 28h, expr: count(ALERTS), exp_samples: [{value: 1}]}]}]}')"
+
+step "Verifying backups"
+backup='BACKUP=$(ls -d /var/backups/estoraje/a-* | tail -n 1)'
+run prints intact enter a "$backup; estoraje-verify \$BACKUP"
+on a "$backup; cp -r \$BACKUP /root/bad; sed -i s/key1value/key1XXXXX/ /root/bad/*.log"
+on a '! estoraje-verify /root/bad'
+has_printed 'log is corrupt'
+on a 'rm /root/bad/07.log; ! estoraje-verify /root/bad'
+has_printed 'a log is missing'
+on a "mkdir /root/small && mount -t tmpfs -o size=8m none /root/small &&
+    ! estoraje-backup /root/small"
+has_printed 'must be free'
+
+# Overwrite a byte of a live log in place, and repair it afterwards.
+run curl -f -d rotting 10.0.0.1:8000/rot
+place=$(enter a 'grep -abo rotrotting /var/lib/estoraje/*.log')
+poke="dd conv=notrunc bs=1 of=${place%%:*} seek=$(echo "$place" | cut -d : -f 2)"
+on a "printf X | $poke"
+refuses a "Backing up" 2
+has_printed 'FAILED.*log is corrupt'
+on a "printf r | $poke"
+run prints 2 enter a 'ls /var/backups/estoraje | wc -l'
+
 step "etcd is down"
 on b 'systemctl stop etcd'
 logs_quote a "etcd is down"
 fires EstorajeCannotUseEtcd
+refuses a Repairs 1
+has_printed '10.0.0.1:2379 runs, but has no quorum'
+has_printed '10.0.0.2:2379 does not answer'
 follow "b c" "etcd is down" 2
 follow c "A node is down" 2
 
+NETWORK="The network is at fault"
+step "$NETWORK"
+on c "nft 'add table ip cut; add chain ip cut in { type filter hook input priority 0; }
+    add rule ip cut in tcp dport 9000 drop; add rule ip cut in tcp sport 9000 drop'"
+eventually has_logged c "cut off from this node"
+refuses c "$NEEDS" 2 NODE=a
+has_printed '^200 .*10.0.0.1:8000/_health'
+run prints "cannot reach 10.0.0.3:9000" enter a "$(block "$NETWORK")"
+on c 'nft delete table ip cut'
+expect_all_keys "a b c"
+
 step "Adding a machine, and removing it"
+follow d Installing 2
+refuses d "Adding a machine" 1
+has_printed 'NAME: parameter'
 prepare d
+on d 'sed -i s/^NAME=d/NAME=b/ /etc/default/estoraje'
+refuses d "Adding a machine" 1
+has_printed 'the name b is in use'
+on d 'sed -i s/^NAME=b/NAME=d/ /etc/default/estoraje; ip link set eth0 down'
+refuses d "Adding a machine" 1
+has_printed 'no node answers'
+on d 'ip link set eth0 up'
 start_load 10.0.0.2:8000
 follow d "Adding a machine"
 expect_all_keys "a b c d"
@@ -459,16 +535,25 @@ follow d "Removing a machine" 2
 expect_all_keys "a b c"
 stop_load
 
+# The backup's chains need b, which plays a node that has been removed since.
 step "Restoring a backup"
 run prints 201 code -d value 10.0.0.1:8000/later
-backup='BACKUP=$(ls -d /var/backups/estoraje/a-* | tail -n 1)'
 refuses a "Restoring a backup" 2 "$backup"
 refuses a "Restoring a backup" 3
 follow "a b c" "Restoring a backup" 1
 follow a "Restoring a backup" 2 "$backup"
 follow a "Restoring a backup" 3
-follow "a b c" "Restoring a backup" 4
-follow b "Restoring a backup" 5
+follow "a c" "Restoring a backup" 4
+eventually enter c 'estoraje-check | grep "node named b"'
+refuses a "Removing a machine" 1 NODE=b
+has_printed 'a chain needs that node'
+follow a "$NEEDS" 2 NODE=b
+on a 'estoraje-check 60'
+follow a "$NEEDS" 3
+follow a "Removing a machine" 1 NODE=b
+follow c "Restoring a backup" 5
+expect_all_keys "a c"
+follow b "Adding a machine"
 expect_all_keys "a b c"
 run prints 404 code 10.0.0.1:8000/later
 
@@ -493,7 +578,6 @@ refuses c "$MEMBER" 3
 expect_all_keys "a b c"
 
 # Node b retires, so that the chains have only a and c when c is killed.
-NEEDS="A partition needs a node that is down"
 step "$NEEDS"
 on b 'systemctl stop estoraje'
 crash c estoraje
@@ -504,6 +588,17 @@ run prints 200 code 10.0.0.1:8080/_health
 on a 'systemctl stop estoraje'
 on "a b" 'systemctl start estoraje'
 refuses a "$NEEDS" 2 NODE=a
+refuses a Repairs 1
+has_printed '^clients are NOT served'
+
+# No node is ready, but c answers, because it runs and waits for a wrong etcd.
+on c 'systemd-run --unit lost /usr/local/bin/estoraje -name c -host 10.0.0.3 \
+    -peerPort 9002 -etcd http://127.0.0.1:1 -dataPath /var/lib/lost'
+eventually curl -f 10.0.0.3:8000/_health
+eventually enter a 'estoraje-check | grep "node c is Down"'
+refuses a "$NEEDS" 2 NODE=c
+has_printed '^200 .*10.0.0.3:8000/_health'
+crash c lost
 eventually enter a "NODE=c; $(block "$NEEDS" 2)"
 on a 'estoraje-check 60'
 follow a "$NEEDS" 3
@@ -516,6 +611,7 @@ on c 'head -c 7M /dev/zero >/var/lib/estoraje/junk'
 logs_quote a "A disk is full"
 fires EstorajeDiskFull
 follow c "A disk is full" 2
+has_printed junk
 run prints 507 code -d x 10.0.0.1:8000/more
 on c 'systemctl stop estoraje; umount /var/lib/estoraje'
 follow a "A disk is full" 3
