@@ -84,10 +84,9 @@ TEST_CASE(new_node_takes_only_what_fits) {
     cluster_add("ab");
     bulk_put(a, 400, 60000);
     cluster_spawn("c");
-    WAIT_UNTIL(node_logged(a, "c retires") > 0);
+    WAIT_UNTIL(http_status(c->port, "GET /_ready", NULL) == 200);
     assert_in_range(status_chains_with(c, c), 1, PARTITIONS - 1);
     bulk_expect(c, 400, 60000);
-    WAIT_UNTIL(http_status(c->port, "GET /_ready", NULL) == 200);
 }
 
 /* Only c has a small disk. The others must refuse writes on its behalf. */

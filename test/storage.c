@@ -289,7 +289,10 @@ TEST_CASE(overwritten_and_deleted_values_give_their_space_back) {
 TEST_CASE(corruption_is_detected_in_a_freshly_compacted_log) {
     struct node *node = node_with_fault("hanging-rename", "");
 
-    http_expect(node->port, "PUT /key", "", repeated('v', 5 * MIB), 204);
+    /* The last write makes the log due for compaction, which may begin before
+     * that write is committed, and then keeps the value before it. */
+    http_expect(node->port, "PUT /key", "", repeated('v', 7 * MIB / 2), 204);
+    http_expect(node->port, "PUT /key", "", repeated('v', 3 * MIB / 4), 204);
     http_expect(node->port, "PUT /key", "", "new-value", 204);
     WAIT_UNTIL(logs_size() < MIB);
     node_kill(node);
