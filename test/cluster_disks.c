@@ -29,6 +29,24 @@ TEST_CASE(node_with_a_hanging_or_slow_disk_stays_out) {
     }
 }
 
+/* A chain keeps two replicas, so b cannot retire, and the writes of a wait. */
+TEST_CASE(node_that_cannot_retire_is_named_until_it_works) {
+    cluster_create();
+    b->can_have_faults = true;
+    cluster_add("ab");
+    node_fault(b, "hanging-sync", true);
+    http_start(a->port, "PUT /key", "", "value");
+
+    WAIT_UNTIL(node_metric(a, "nodes_unfit") == 1);
+    assert_int_equal(node_logged(a, "node b cannot do its job"), 1);
+    assert_true(node_metric(b, "disk_slow") == 1);
+
+    node_fault(b, "hanging-sync", false);
+    WAIT_UNTIL(node_metric(a, "nodes_unfit") == 0);
+    assert_int_equal(node_logged(a, "node b no longer holds up"), 1);
+    assert_true(node_metric(b, "disk_slow") == 0);
+}
+
 TEST_CASE(node_with_a_disk_error_exits) {
     cluster_create();
     c->can_have_faults = true;

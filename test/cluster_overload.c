@@ -254,6 +254,43 @@ TEST_CASE(flood_from_clients_that_reset_does_not_pile_up) {
                         128 * MIB);
 }
 
+/* Keep 64 writes of the file "value" under way for some time. Return the pid of
+ * a process that fails unless all of them succeed. */
+static pid_t flood_start(const struct node *node, const char *key) {
+    return process_start("exec curl -sSf --fail-early --noproxy '*' -Z"
+                         " --parallel-max 64 --parallel-immediate -H Expect:"
+                         " -T value '127.0.0.1:%d%s?[1-96]' >>curl.log 2>&1",
+                         node->port, key);
+}
+
+/* The write of d queues at c behind a flood, for longer than a request may
+ * normally take. When c hands it back, it must still go to the new head. */
+TEST_CASE(write_that_has_waited_long_survives_the_stop_of_its_head) {
+    enum { TIME_TO_QUEUE_MS = 1000, LONGER_THAN_A_TIMEOUT_MS = 5100 };
+
+    cluster_create();
+    overload_start("", BUSY, "slow-disk");
+    d->prefix = PLAIN_SERVER;
+    cluster_add("d");
+    char *key = "/key";
+    for (int i = 0; rank_of(d, key) >= 0 || rank_of(c, key) != 0; i++)
+        key = text("/key%d", i);
+    MUST("head -c %zu /dev/zero >value", MIB);
+
+    pid_t through_a = flood_start(a, key);
+    pid_t through_b = flood_start(b, key);
+    sleep_ms(TIME_TO_QUEUE_MS);
+    FILE *late =
+        http_start(d->port, text("PUT %s", key), "", repeated('v', MIB));
+    sleep_ms(LONGER_THAN_A_TIMEOUT_MS);
+    node_stop(c);
+
+    assert_int_equal(request_end(late).status, 204);
+    assert_int_equal(process_wait(through_a), 0);
+    assert_int_equal(process_wait(through_b), 0);
+    load_finish();
+}
+
 /* These reads keep the event loop of c busy for three seconds. If it did them
  * all in one iteration, it would send no heartbeats, and be evicted. */
 TEST_CASE(cold_reads_do_not_hold_up_the_heartbeats) {
@@ -266,8 +303,10 @@ TEST_CASE(cold_reads_do_not_hold_up_the_heartbeats) {
         readers[i] = http_connect(c->port);
     for (size_t i = 0; i < COUNT(readers); i++)
         assert_true(http_send(readers[i], "GET /key", "", NULL, 0));
+    WAIT_UNTIL(node_metric(c, "reads_waiting") == 1);
     for (size_t i = 0; i < COUNT(readers); i++)
         assert_string_equal(request_end(readers[i]).body, "value");
     node_fault(c, "slow-read", false);
+    assert_int_not_equal(node_logged(c, "reads are waiting"), 0);
     overload_finish();
 }

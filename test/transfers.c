@@ -136,7 +136,8 @@ TEST_CASE(stalled_clients_are_disconnected_after_a_minute) {
 /* Four stalled transfers take all the memory that is meant for large values.
  * The node must serve others long before the one-minute limit frees it. */
 TEST_CASE(stalled_transfers_give_way_to_others) {
-    int port = node_run("-sync second")->port;
+    struct node *node = node_run("-sync second");
+    int port = node->port;
     const char *length = "Content-Length: 16777216\r\n";
 
     assert_int_equal(upload(port, "PUT /key", VALUE_MAX), 201);
@@ -149,4 +150,10 @@ TEST_CASE(stalled_transfers_give_way_to_others) {
     assert_int_equal(upload(port, "PUT /large", VALUE_MAX), 201);
     expect_noise(http(port, "GET /large", "", NULL), VALUE_MAX);
     assert_in_range(now_ms() - stalled_at, 0, PATIENCE_MS);
+
+    /* The upload has waited for seconds, and the condition ends a bit later. */
+    assert_int_equal(node_logged(node, "large values are waiting"), 1);
+    assert_true(node_metric(node, "transfers_waiting") == 1);
+    WAIT_UNTIL(node_metric(node, "transfers_waiting") == 0);
+    assert_int_equal(node_logged(node, "large values are no longer"), 1);
 }
