@@ -109,7 +109,7 @@ run curl localhost:8104/greeting
 show_log
 explain "The ring assigns three quarters of the partitions to node4, which" \
     "caught up in the same way as node3. Only after its promotion did an old" \
-    "replica retire, so no chain had fewer than three copies. See" \
+    "replica retire, so no chain had fewer than three replicas. See" \
     "ring_place() and plan_retirement()."
 
 step "That is the end. Run \`make start\` to get a cluster of your own."
