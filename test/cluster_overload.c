@@ -8,6 +8,7 @@
  */
 #include "cluster.h"
 
+#include <sys/resource.h>
 #include <sys/socket.h>
 
 /* ---- Large logs */
@@ -66,6 +67,37 @@ TEST_CASE(node_with_a_slow_disk_copies_a_large_log) {
     load_finish();
     assert_int_equal(node_logged(c, "too slow"), 0);
     neighbors_apply(expect_read, c, &neighbors);
+}
+
+/* Make each iteration of a node take 20 ms, by opening idle connections. */
+static void crowd_connect(const struct node *node) {
+    enum { CONNECTIONS = 2000, FILES = 3 * CONNECTIONS };
+    struct rlimit files;
+
+    getrlimit(RLIMIT_NOFILE, &files);
+    if (files.rlim_max < FILES)
+        test_skip("the limit on open files is too low");
+    files.rlim_cur = files.rlim_max;
+    setrlimit(RLIMIT_NOFILE, &files);
+
+    for (int i = 0; i < CONNECTIONS; i++)
+        assert_non_null(http_connect(node->port));
+    node_fault(node, "slow-poll", true);
+}
+
+/* If a and b sent no more in a long iteration than in a short one, c would need
+ * 40 seconds for these 64 MB. */
+TEST_CASE(idle_clients_do_not_keep_a_node_from_joining) {
+    cluster_create();
+    a->prefix = b->prefix = c->prefix = PLAIN_SERVER;
+    a->can_have_faults = b->can_have_faults = true;
+    a->flags = b->flags = c->flags = text("%s -sync second", a->flags);
+    cluster_add("ab");
+    http_expect_many(a->port, "PUT /key", repeated('v', 8000), 8000, 201);
+
+    crowd_connect(a);
+    crowd_connect(b);
+    cluster_add("c");
 }
 
 /* The key is deleted after compaction has copied its value. If compaction then

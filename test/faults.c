@@ -12,6 +12,7 @@
  *     slow-disk        a sync takes as long as a disk of 20 MB/s needs for all
  *                      that the process has written, to whichever file
  *     slow-read        a read takes 10 ms, as if nothing were cached
+ *     slow-poll        poll() takes 10 microseconds for each descriptor
  *     no-space         a write fails with ENOSPC, although the disk has space
  *     fast-clock       the monotonic clock runs 30 times as fast
  *     future-clock     the time of day is an hour later
@@ -39,6 +40,7 @@
 #define SLOW_SECONDS 3
 #define BYTES_PER_US 20
 #define SLOW_READ_US 10000
+#define SLOW_POLL_US 10
 #define CLOCK_SPEED  30
 #define HOUR_SECONDS 3600
 #define SECOND_NS    1000000000
@@ -164,5 +166,7 @@ time_t time(time_t *result) {
 int poll(struct pollfd *fds, nfds_t count, int timeout_ms) {
     if (timeout_ms > 0 && is_on("fast-clock"))
         timeout_ms = timeout_ms / CLOCK_SPEED;
+    if (is_on("slow-poll"))
+        usleep((useconds_t)count * SLOW_POLL_US);
     return REAL(poll)(fds, count, timeout_ms);
 }
