@@ -23,6 +23,9 @@
 #define FDS_MAX    1024
 #define TESTS_MAX  64
 
+/* A test that takes longer has hung, and SIGALRM ends its program. */
+#define TEST_SECONDS_MAX 300
+
 /* These ports are below the ones that kernels give to outgoing connections. */
 #define PORT_FIRST 12000
 #define PORT_COUNT 20000
@@ -318,7 +321,7 @@ FILE *http_connect(int port) {
     struct sockaddr_in address = loopback(port);
     struct timeval patience = {.tv_sec = PATIENCE_MS / 1000};
     int on = 1;
-    int fd = socket(AF_INET, SOCK_STREAM, 0);
+    int fd = socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0);
 
     for (int i = 0; i < sandbox.node_count; i++) {
         const struct node *node = &sandbox.nodes[i];
@@ -551,7 +554,10 @@ static int sandbox_create(void **state) {
     assert_non_null(mkdtemp(path));
     assert_int_equal(chdir(path), 0);
     setenv("SANDBOX", path, true);
-    sandbox = (struct sandbox){.cleaner = popen(cleaner_command, "w")};
+    alarm(TEST_SECONDS_MAX);
+
+    /* If a node inherited the pipe, the cleaner would never see its end. */
+    sandbox = (struct sandbox){.cleaner = popen(cleaner_command, "we")};
     assert_non_null(sandbox.cleaner);
     return 0;
 }
