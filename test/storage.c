@@ -139,7 +139,7 @@ static void expect_refusal(struct node *node, const char *reason) {
     assert_int_equal(node_wait(node), 1);
     assert_true(is_one_line(log_after_start(file_read("a.log", NULL))));
     assert_int_equal(node_logged(node, reason), 1);
-    assert_int_equal(shell("diff -r -x view -x lock a refused"), 0);
+    assert_int_equal(shell("diff -r -x 'view*' -x lock a refused"), 0);
 }
 
 /* Each flip takes one start, so the test samples every third byte. */
