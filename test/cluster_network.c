@@ -258,6 +258,22 @@ TEST_CASE(herd_of_waiting_reads_does_not_starve_the_leases) {
     load_finish();
 }
 
+/* A replica hands a long wait back to d after five seconds. That message is
+ * behind a value that needs 13 seconds, and arrives after the read's deadline.
+ * Nothing has failed, so d must forward the read again. */
+TEST_CASE(waiting_read_outlasts_a_slow_transfer_of_its_partition) {
+    network_start(PLAIN_SERVER);
+    cluster_add("d");
+    char *key = key_with_rank(d, "/key", -1);
+    put(a, key, repeated('v', 16 * MIB));
+
+    network_limit(d, "10mbit");
+    FILE *waiter = http_start(d->port, text("GET %s?wait=6", key),
+                              "If-None-Match: *\r\n", NULL);
+    http_expect(d->port, text("GET %s", key), "", NULL, 200);
+    assert_int_equal(request_end(waiter).status, 304);
+}
+
 /* When a pauses, b and c have the beginning of some logs. If they took those
  * for complete, they would evict a, and then make it discard its logs. */
 TEST_CASE(half_refilled_nodes_do_not_evict_the_complete_one) {
