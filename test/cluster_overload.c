@@ -224,13 +224,17 @@ TEST_CASE(keys_expire_during_a_flood_of_their_partition) {
     overload_finish();
 }
 
-/* One partition is larger than the disk of c. If c went on fetching that log,
- * it would have to exit, and would do so again after every restart. */
+/* One partition is larger than the free space of c. If c went on fetching that
+ * log, it would have to exit, and would do so again after every restart. A node
+ * stops when a sixteenth of its disk is left. The disk is mostly taken by
+ * another file, so that this sixteenth has room for what is still under way. */
 TEST_CASE(node_stops_catching_up_before_its_disk_is_full) {
-    enum { DISK_MIB = 96 };
+    enum { DISK_MIB = 512, FREE_MIB = 96 };
 
     cluster_create();
     node_limit_disk(c, DISK_MIB);
+    c->prefix = text("%s sh -c 'fallocate -l %dM c/other && exec \"$@\"' sh",
+                     c->prefix, DISK_MIB - FREE_MIB);
     a->prefix = b->prefix = PLAIN_SERVER;
     cluster_add("ab");
     struct neighbors neighbors = neighbors_create();
