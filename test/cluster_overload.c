@@ -346,3 +346,24 @@ TEST_CASE(cold_reads_do_not_hold_up_the_heartbeats) {
     assert_int_not_equal(node_logged(c, "reads are waiting"), 0);
     overload_finish();
 }
+
+/* Each of these reads blocks c for a fifth of a second. If c read on without a
+ * rest, all of them would end before the large write had got through its link. */
+TEST_CASE(cold_reads_of_large_values_leave_time_for_writes) {
+    cluster_create();
+    overload_start("", BUSY, "slow-read");
+    char *key = key_with_rank(c, "/cold", 2);
+    put(a, key, repeated('v', 4 * MIB));
+
+    pid_t readers =
+        process_start("exec curl -sf --noproxy '*' -Z --parallel-immediate"
+                      " '127.0.0.1:%d%s?[1-24]' >values 2>curl.log",
+                      c->port, key);
+    WAIT_UNTIL(shell("test -s values") == 0);
+    put(a, key_with_rank(c, "/key", 2), repeated('v', 16 * MIB));
+    assert_true(process_is_running(readers));
+
+    kill(readers, SIGKILL);
+    process_wait(readers);
+    overload_finish();
+}

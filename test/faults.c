@@ -11,7 +11,7 @@
  *     slow-sync        a sync takes three seconds
  *     slow-disk        a sync takes as long as a disk of 20 MB/s needs for all
  *                      that the process has written, to whichever file
- *     slow-read        a read takes 10 ms, as if nothing were cached
+ *     slow-read        a read takes 10 ms, or goes at 20 MB/s if that is slower
  *     slow-poll        poll() takes 10 microseconds for each descriptor
  *     no-space         a write fails with ENOSPC, although the disk has space
  *     fast-clock       the monotonic clock runs 30 times as fast
@@ -128,7 +128,7 @@ ssize_t pread64(int fd, void *data, size_t len, off64_t offset) {
     if (is_on("failing-read"))
         return failure(EIO);
     if (is_on("slow-read"))
-        usleep(SLOW_READ_US);
+        usleep((useconds_t)MAX(SLOW_READ_US, len / BYTES_PER_US));
     return REAL(pread64)(fd, data, len, offset);
 }
 
