@@ -246,8 +246,10 @@ TEST_CASE(node_stops_catching_up_before_its_disk_is_full) {
     node_fault(c, "slow-disk", true);
     cluster_spawn("c");
 
-    /* The disk fills, and has room again when c has given up the copy. */
-    WAIT_UNTIL(node_logged(c, "no longer causes 507") > 0 ||
+    /* The disk fills. Once c has given up the copy, it has room to try again. */
+    WAIT_UNTIL(node_logged(c, "c retires") > 0);
+    int attempts = node_logged(c, "has begun to catch up");
+    WAIT_UNTIL(node_logged(c, "has begun to catch up") > attempts ||
                !process_is_running(c->pid));
     expect_read(c, neighbors.keys[0], value);
 }
