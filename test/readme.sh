@@ -705,9 +705,9 @@ run curl -f -X DELETE localhost:8001/lock
 eventually test -e got-lock
 run make stop
 
-# The first exception is a picture, and the second one takes minutes.
+# The first exception is a picture, and the benchmarks take minutes.
 step "No block of the README has been left out"
-printf '%s\n' "How it works 1" "Performance 1" >>used
+printf '%s\n' "How it works 1" "Performance 1" "Performance 2" >>used
 awk '/^```/ && (is_code = !is_code) { print title, ++count }
     !is_code && sub(/^#+ /, "") { title = $0; count = 0 }' README.md >blocks
 run prints "" grep -vxFf used blocks
