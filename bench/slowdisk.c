@@ -64,10 +64,16 @@ static int disk_read(const char *path, char *data, size_t len, off_t offset,
     return transfer_finish(pread(image, data, len, offset));
 }
 
+/* We pass each write on to the real disk at once. The kernel would collect some
+ * gigabytes, and our reads would then wait for seconds while it writes them. */
 static int disk_write(const char *path, const char *data, size_t len,
                       off_t offset, struct fuse_file_info *file) {
+    ssize_t count = pwrite(image, data, len, offset);
+
     (void)path, (void)file;
-    return transfer_finish(pwrite(image, data, len, offset));
+    if (count > 0)
+        sync_file_range(image, offset, count, SYNC_FILE_RANGE_WRITE);
+    return transfer_finish(count);
 }
 
 /* The image need not survive a power failure, so a flush only takes time. */
