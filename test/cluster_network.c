@@ -194,6 +194,27 @@ TEST_CASE(join_over_100_mbit_goes_unnoticed) {
     bulk_expect(d, 6, 8 * MIB);
 }
 
+/* The pause of a briefly gives c another reason for not being ready. On a busy
+ * machine, that reason may last long enough to be logged too. */
+TEST_CASE(long_catch_up_is_logged_once) {
+    enum { PAUSE_MS = 800, TIME_TO_LOG_MS = 3000 };
+    const char *line = "this node is catching up";
+
+    network_create("");
+    cluster_add("ab");
+    bulk_put(a, 1, 16 * MIB);
+    network_limit(c, "10mbit");
+    cluster_spawn("c");
+    WAIT_UNTIL(node_logged(c, line) > 0);
+
+    kill(a->pid, SIGSTOP);
+    sleep_ms(PAUSE_MS);
+    kill(a->pid, SIGCONT);
+    sleep_ms(TIME_TO_LOG_MS);
+    assert_in_range(node_logged(c, line), 1,
+                    1 + node_logged(c, "is unavailable"));
+}
+
 /* Values just below 64 KiB keep the link to b full, but they must take turns
  * with the pieces of a larger one. */
 TEST_CASE(large_value_crosses_a_link_that_small_ones_fill) {
