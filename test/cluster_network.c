@@ -295,6 +295,20 @@ TEST_CASE(waiting_read_outlasts_a_slow_transfer_of_its_partition) {
     assert_int_equal(request_end(waiter).status, 304);
 }
 
+/* The write needs over a second to reach c. If c exited meanwhile, a could not
+ * know that the write has not been applied, and would answer 504. */
+TEST_CASE(stopping_head_hands_back_a_write_that_is_on_its_way) {
+    enum { TIME_TO_FORWARD_MS = 300 };
+
+    network_start(PLAIN_SERVER);
+    char *line = text("PUT %s", key_with_rank(c, "/key", 0));
+    network_limit(c, "50mbit");
+    FILE *writer = http_start(a->port, line, "", repeated('v', 8 * MIB));
+    sleep_ms(TIME_TO_FORWARD_MS);
+    node_stop(c);
+    assert_int_equal(request_end(writer).status, 201);
+}
+
 /* When a pauses, b and c have the beginning of some logs. If they took those
  * for complete, they would evict a, and then make it discard its logs. */
 TEST_CASE(half_refilled_nodes_do_not_evict_the_complete_one) {
