@@ -295,6 +295,26 @@ TEST_CASE(waiting_read_outlasts_a_slow_transfer_of_its_partition) {
     assert_int_equal(request_end(waiter).status, 304);
 }
 
+/* The read is past its deadline when a dies, but only because its value is slow
+ * to arrive. It must start over at another replica. */
+TEST_CASE(read_that_has_waited_long_survives_the_death_of_its_replica) {
+    enum { LONGER_THAN_A_TIMEOUT_MS = 5500 };
+
+    network_start(PLAIN_SERVER);
+    cluster_add("d");
+    char *key = "/key";
+    for (int i = 0; rank_of(d, key) >= 0 || rank_of(a, key) != 0; i++)
+        key = text("/key%d", i);
+    put(a, key, repeated('v', 16 * MIB));
+
+    network_limit(d, "10mbit");
+    FILE *reader = http_start(d->port, text("GET %s", key), "", NULL);
+    sleep_ms(LONGER_THAN_A_TIMEOUT_MS);
+    node_kill(a);
+    network_limit(d, "10gbit");
+    assert_int_equal(request_end(reader).status, 200);
+}
+
 /* The write needs over a second to reach c. If c exited meanwhile, a could not
  * know that the write has not been applied, and would answer 504. */
 TEST_CASE(stopping_head_hands_back_a_write_that_is_on_its_way) {
