@@ -200,7 +200,7 @@ TEST_CASE(long_catch_up_is_logged_once) {
     enum { PAUSE_MS = 800, TIME_TO_LOG_MS = 3000 };
     const char *line = "this node is catching up";
 
-    network_create("");
+    network_create(PLAIN_SERVER);
     cluster_add("ab");
     bulk_put(a, 1, 16 * MIB);
     network_limit(c, "10mbit");
