@@ -483,7 +483,7 @@ static void events_run(int count, double minutes) {
 TEST_CASE(soak) {
     pthread_t watcher;
 
-    alarm(0); /* The harness would take so long a test for one that hangs. */
+    alarm(0); /* Cancel the harness's time limit for a test. */
     assert_int_equal(pthread_create(&watcher, NULL, stall_watch, NULL), 0);
     cluster_fill(soak_setting("SOAK_MB"));
     clients_start(client_exercise);
