@@ -472,6 +472,21 @@ TEST_CASE(quota_gives_507_until_it_is_raised) {
     WAIT_UNTIL(http_status(node->port, "PUT /key", "3") == 204);
 }
 
+/* A large record takes two reads. If the second one included the prefix, it
+ * would replace bytes that have been checked with bytes that have not. */
+TEST_CASE(damage_between_two_reads_of_a_record_is_not_served) {
+    struct node *node = node_with_fault("second-read", "");
+    char *value = repeated('v', 10000);
+
+    http_expect(node->port, "PUT /key", "Content-Type: text/plain\r\n", value,
+                204);
+    struct response response =
+        http_expect(node->port, "GET /key", "", NULL, 200);
+    assert_string_equal(response_header(response, "Content-Type"),
+                        "text/plain");
+    assert_true(strcmp(response.body, value) == 0);
+}
+
 /* A power failure could still take the new value back, so nobody may see it. */
 TEST_CASE(write_is_invisible_until_it_is_synced) {
     struct node *node = node_with_fault("hanging-sync", "");
