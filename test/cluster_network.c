@@ -91,6 +91,13 @@ static void network_limit(const struct node *node, const char *rate) {
          node->host, rate);
 }
 
+/* Wait until a node has received a MiB since its limit was set. */
+static void network_await_transfer(const struct node *node) {
+    WAIT_UNTIL(shell("tc -s qdisc show dev %s |"
+                     " awk '/Sent/ { sent = $2 } END { exit sent < %zu }'",
+                     node->host, MIB) == 0);
+}
+
 static void network_limit_all(const char *rate) {
     for (const char *name = "abcd"; *name != '\0'; name++)
         network_limit(node_named(*name), rate);
@@ -298,7 +305,7 @@ TEST_CASE(waiting_read_outlasts_a_slow_transfer_of_its_partition) {
 /* The read is past its deadline when a dies, but only because its value is slow
  * to arrive. It must start over at another replica. */
 TEST_CASE(read_that_has_waited_long_survives_the_death_of_its_replica) {
-    enum { LONGER_THAN_A_TIMEOUT_MS = 5500 };
+    enum { TIMEOUT_MS = 5000 };
 
     network_start(PLAIN_SERVER);
     cluster_add("d");
@@ -309,7 +316,8 @@ TEST_CASE(read_that_has_waited_long_survives_the_death_of_its_replica) {
 
     network_limit(d, "10mbit");
     FILE *reader = http_start(d->port, text("GET %s", key), "", NULL);
-    sleep_ms(LONGER_THAN_A_TIMEOUT_MS);
+    network_await_transfer(d);
+    assert_false(http_has_input(reader, TIMEOUT_MS));
     node_kill(a);
     network_limit(d, "10gbit");
     assert_int_equal(request_end(reader).status, 200);
@@ -318,13 +326,11 @@ TEST_CASE(read_that_has_waited_long_survives_the_death_of_its_replica) {
 /* The write needs over a second to reach c. If c exited meanwhile, a could not
  * know that the write has not been applied, and would answer 504. */
 TEST_CASE(stopping_head_hands_back_a_write_that_is_on_its_way) {
-    enum { TIME_TO_FORWARD_MS = 300 };
-
     network_start(PLAIN_SERVER);
     char *line = text("PUT %s", key_with_rank(c, "/key", 0));
     network_limit(c, "50mbit");
     FILE *writer = http_start(a->port, line, "", repeated('v', 8 * MIB));
-    sleep_ms(TIME_TO_FORWARD_MS);
+    network_await_transfer(c);
     node_stop(c);
     assert_int_equal(request_end(writer).status, 201);
 }
