@@ -51,6 +51,23 @@ TEST_CASE(failover_waits_for_etcd) {
     assert_int_equal(status_chains_with(a, c), 0);
 }
 
+/* The head c can neither commit nor retire, and would answer after five seconds.
+ * Node a does not wait that long, so it must answer its client itself. */
+TEST_CASE(stopping_node_answers_a_write_that_it_has_forwarded) {
+    cluster_create();
+    c->can_have_faults = true;
+    cluster_add("abc");
+    char *key = key_with_rank(c, "/key", 0);
+    etcd_kill();
+    node_fault(c, "hanging-sync", true);
+
+    double log_bytes = node_metric(c, "log_bytes");
+    FILE *writer = http_start(a->port, text("PUT %s", key), "", "value");
+    WAIT_UNTIL(node_metric(c, "log_bytes") > log_bytes);
+    node_stop(a);
+    assert_int_equal(request_end(writer).status, 504);
+}
+
 /* ---- etcd goes back in time */
 
 static void etcd_empty(void) {
