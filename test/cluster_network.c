@@ -302,23 +302,36 @@ TEST_CASE(waiting_read_outlasts_a_slow_transfer_of_its_partition) {
     assert_int_equal(request_end(waiter).status, 304);
 }
 
-/* The read is past its deadline when a dies, but only because its value is slow
- * to arrive. It must start over at another replica. */
+/* Return whether these nodes are a key's replicas, head first. */
+static bool chain_is(const char *key, const char *names) {
+    for (int rank = 0; names[rank] != '\0'; rank++)
+        if (rank_of(node_named(names[rank]), key) != rank)
+            return false;
+    return true;
+}
+
+/* A read of a large value is forwarded twice: to learn the size, and to fetch
+ * the value. Each time, it loses its replica, and must start over at another.
+ * When b dies, the read is past its deadline, but only because of the link. */
 TEST_CASE(read_that_has_waited_long_survives_the_death_of_its_replica) {
     enum { TIMEOUT_MS = 5000 };
 
     network_start(PLAIN_SERVER);
     cluster_add("d");
     char *key = "/key";
-    for (int i = 0; rank_of(d, key) >= 0 || rank_of(a, key) != 0; i++)
+    for (int i = 0; !chain_is(key, "abc"); i++)
         key = text("/key%d", i);
     put(a, key, repeated('v', 16 * MIB));
 
     network_limit(d, "10mbit");
+    kill(a->pid, SIGSTOP);
     FILE *reader = http_start(d->port, text("GET %s", key), "", NULL);
     network_await_transfer(d);
+    kill(a->pid, SIGCONT);
+
     assert_false(http_has_input(reader, TIMEOUT_MS));
-    node_kill(a);
+    WAIT_UNTIL(chain_is(key, "abc"));
+    node_kill(b);
     network_limit(d, "10gbit");
     assert_int_equal(request_end(reader).status, 200);
 }
