@@ -193,23 +193,13 @@ TEST_CASE(thirty_clients_transfer_the_largest_values) {
                         TRANSFERS * VALUE_LEN * 3 / 4);
 }
 
-/* A node of a small cluster admits four such uploads. If seven nodes did that,
- * and all forwarded them to the same head, that head would exceed 512 MiB. */
+/* A node of a small cluster admits four such uploads. If all nodes of a large
+ * one did that, and forwarded them to one head, it would exceed 512 MiB. */
 TEST_CASE(node_of_a_large_cluster_admits_fewer_large_values) {
     const char *length = text("Content-Length: %zu\r\n", VALUE_LEN);
     const char *beginning = repeated('v', 70000);
 
-    cluster_create();
-    cluster_spawn("abcde");
-    for (const char *name = "fg"; *name != '\0'; name++) {
-        struct node *node = node_new(text("%c", *name));
-
-        node->flags = a->flags;
-        node_spawn(node);
-    }
-    for (const char *name = "abcdefg"; *name != '\0'; name++)
-        WAIT_UNTIL(status_has(a, text("\"name\":\"%c\"", *name)));
-
+    cluster_start("abcde");
     for (int i = 0; i < 4; i++)
         http_print(http_start(a->port, "PUT /key", length, NULL), beginning);
     WAIT_UNTIL(node_metric(a, "transfers_waiting") == 1);
