@@ -193,6 +193,30 @@ TEST_CASE(thirty_clients_transfer_the_largest_values) {
                         TRANSFERS * VALUE_LEN * 3 / 4);
 }
 
+/* Return how much memory a node has allocated, whether it uses it or not. */
+static size_t node_allocated_bytes(const struct node *node) {
+    char *status = file_read(text("/proc/%d/status", (int)node->pid), NULL);
+
+    return strtoul(strchr(strstr(status, "VmData"), ':') + 1, NULL, 10) * 1024;
+}
+
+/* Spare room in the buffer of a large value would cost nothing at first. But
+ * once the heap reuses such buffers, all of it becomes resident. */
+TEST_CASE(large_values_get_no_more_memory_than_they_need) {
+    const char *length = text("Content-Length: %zu\r\n", VALUE_LEN);
+    const char *beginning = repeated('v', 70000);
+    struct node *node = node_new("a");
+
+    node->prefix = PLAIN_SERVER;
+    node_start(node);
+    size_t idle_bytes = node_allocated_bytes(node);
+    for (int i = 0; i < 5; i++)
+        http_print(http_start(node->port, "PUT /key", length, NULL), beginning);
+    WAIT_UNTIL(node_metric(node, "transfers_waiting") == 1);
+    assert_in_range(node_allocated_bytes(node) - idle_bytes, 3 * VALUE_LEN,
+                    5 * VALUE_LEN);
+}
+
 /* A node of a small cluster admits four such uploads. If all nodes of a large
  * one did that, and forwarded them to one head, it would exceed 512 MiB. */
 TEST_CASE(node_of_a_large_cluster_admits_fewer_large_values) {
