@@ -348,6 +348,27 @@ TEST_CASE(stopping_head_hands_back_a_write_that_is_on_its_way) {
     assert_int_equal(request_end(writer).status, 201);
 }
 
+/* When b retires, the marker of the new epoch has to follow a large value to c.
+ * Requests just wait for that, so a load balancer must not drop a or c. */
+TEST_CASE(nodes_stay_ready_while_a_new_epoch_waits_for_a_link) {
+    network_start(PLAIN_SERVER);
+    char *key = "/key";
+    for (int i = 0; !chain_is(key, "acb"); i++)
+        key = text("/key%d", i);
+
+    network_limit(c, "50mbit");
+    FILE *writer =
+        http_start(a->port, text("PUT %s", key), "", repeated('v', 12 * MIB));
+    network_await_transfer(c);
+    kill(b->pid, SIGTERM);
+    while (!http_has_input(writer, 100)) {
+        assert_int_equal(http_status(a->port, "GET /_ready", NULL), 200);
+        assert_int_equal(http_status(c->port, "GET /_ready", NULL), 200);
+    }
+    assert_int_equal(request_end(writer).status, 201);
+    assert_int_equal(node_wait(b), 0);
+}
+
 /* When a pauses, b and c have the beginning of some logs. If they took those
  * for complete, they would evict a, and then make it discard its logs. */
 TEST_CASE(half_refilled_nodes_do_not_evict_the_complete_one) {
