@@ -1,5 +1,5 @@
 /*
- * faults.c - A library that gives a node a bad disk or a wrong clock.
+ * faults.c - A library that gives a node a bad disk, socket or clock.
  *
  * It is loaded with LD_PRELOAD and replaces a few functions of libc. A fault is
  * on while the file $FAULTS.NAME exists, so node_fault() can switch it while
@@ -15,6 +15,7 @@
  *     second-read      a read of the same place as the previous one returns a
  *                      damaged byte, as if the file had rotted in between
  *     slow-poll        poll() takes 10 microseconds for each descriptor
+ *     stuck-socket     write() takes everything but a final '$'
  *     no-space         a write fails with ENOSPC, although the disk has space
  *     fast-clock       the monotonic clock runs 30 times as fast
  *     future-clock     the time of day is an hour later
@@ -143,6 +144,14 @@ ssize_t pread64(int fd, void *data, size_t len, off64_t offset) {
     if (is_second_read && count > DAMAGED_BYTE && is_on("second-read"))
         ((char *)data)[DAMAGED_BYTE] ^= 1;
     return count;
+}
+
+ssize_t write(int fd, const void *data, size_t len) {
+    bool has_mark = len > 0 && ((const char *)data)[len - 1] == '$';
+
+    if (!has_mark || !is_on("stuck-socket"))
+        return REAL(write)(fd, data, len);
+    return len > 1 ? REAL(write)(fd, data, len - 1) : failure(EAGAIN);
 }
 
 int rename(const char *from, const char *to) {

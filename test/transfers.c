@@ -157,3 +157,23 @@ TEST_CASE(stalled_transfers_give_way_to_others) {
     WAIT_UNTIL(node_metric(node, "transfers_waiting") == 0);
     assert_int_equal(node_logged(node, "large values are no longer"), 1);
 }
+
+/* A response keeps all its memory until its last byte has been sent. Four that
+ * lack only that byte must therefore still keep a fifth one waiting. */
+TEST_CASE(almost_finished_downloads_still_count) {
+    struct node *node = node_new("a");
+    char *value = repeated('v', VALUE_MAX);
+
+    node->can_have_faults = true;
+    node_start(node);
+    value[VALUE_MAX - 1] = '$';
+    http_expect(node->port, "PUT /key", "", value, 201);
+
+    node_fault(node, "stuck-socket", true);
+    for (int i = 0; i < 4; i++) {
+        FILE *reader = http_start(node->port, "GET /key", "", NULL);
+        assert_int_equal(fread(value, 1, VALUE_MAX, reader), VALUE_MAX);
+    }
+    http_start(node->port, "GET /key", "", NULL);
+    WAIT_UNTIL(node_metric(node, "transfers_waiting") == 1);
+}
