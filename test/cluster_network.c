@@ -286,6 +286,36 @@ TEST_CASE(herd_of_waiting_reads_does_not_starve_the_leases) {
     load_finish();
 }
 
+/* Keep 6 MB of small writes to one key under way through a node, and expect a
+ * larger write to the same key to succeed meanwhile. */
+static void expect_write_to_pass_a_flood(const struct node *node) {
+    enum { WRITERS = 1500 };
+    const char *script = "wrk.method = 'PUT'; wrk.body = ('v'):rep(4096)";
+    char *key = key_with_rank(a, "/key", 0);
+
+    file_write("put.lua", script, strlen(script));
+    double responses = node_metric(node, "responses_2xx_total");
+    process_start("ulimit -n $(ulimit -Hn); exec wrk -t1 -c%d -d90 -s put.lua"
+                  " http://%s:%d%s >wrk.log",
+                  WRITERS, node->host, node->port, key);
+    WAIT_UNTIL(node_metric(node, "responses_2xx_total") > responses + WRITERS);
+    put(node, key, repeated('v', 5000));
+}
+
+/* Small values need not wait for the window, so they must not use it up. */
+TEST_CASE(small_writes_do_not_starve_larger_ones_at_the_head) {
+    network_start(PLAIN_SERVER);
+    network_limit(b, "100mbit");
+    expect_write_to_pass_a_flood(a);
+}
+
+/* The same holds for the lane through which b forwards them. */
+TEST_CASE(small_writes_do_not_starve_larger_ones_in_a_lane) {
+    network_start(PLAIN_SERVER);
+    network_limit(a, "100mbit");
+    expect_write_to_pass_a_flood(b);
+}
+
 /* A replica hands a long wait back to d after five seconds. That message is
  * behind a value that needs 13 seconds, and arrives after the read's deadline.
  * Nothing has failed, so d must forward the read again. */
