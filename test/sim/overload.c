@@ -208,14 +208,20 @@ static size_t file_size(struct machine *m, int partition, const char *suffix) {
 /* ---- The overloads. */
 
 /* A node joins, and its disk needs seconds for each log. A chain with a learner
- * is not compacted, so the node must not enlist in all chains at once. */
+ * is not compacted, so the node must not enlist in all chains at once. That also
+ * holds if the answer to its FETCH takes a few ticks. */
 static void join_with_large_logs(void) {
     fill(90, VALUE_MAX);
     settings.disk_speed = SLOW_DISK;
     struct machine *m = operator_add_node();
-    for (int64_t end = now + 2 * SECOND; now < end; wait_until(end))
+    int64_t usual_delay = settings.network_delay;
+    sleep_for(SECOND); /* The node is unfit for a little longer than this. */
+
+    settings.network_delay = PICK(1, 100) * MS;
+    for (int64_t end = now + SECOND; now < end; wait_until(end))
         if (count_learners() > LEARNING_MAX)
             fail("%c catches up in too many chains at a time", m->name);
+    settings.network_delay = usual_delay;
     operator_await_convergence();
     check_keys(m);
 }
