@@ -327,6 +327,20 @@ TEST_CASE(compaction_keeps_up_with_many_writers) {
         fclose(clients[i]);
 }
 
+/* Each log gets 2.5 MB of keys that expire. Beside a value of 16 MiB, they are
+ * little garbage, but only a compaction takes them out of the node's memory. */
+TEST_CASE(deleted_keys_do_not_pile_up_beside_large_values) {
+    enum { KEYS = 80000, KEY_LEN = 1000 };
+    struct node *node = node_run("-sync second");
+    char *line = text("PUT /%s", repeated('k', KEY_LEN));
+
+    http_expect(node->port, "PUT /large", "", repeated('v', 16 * MIB), 201);
+    const char *path = log_containing("large");
+    assert_int_equal(http_many(node->port, line, "TTL: 1\r\n", "", KEYS, 201),
+                     KEYS);
+    WAIT_UNTIL(file_size(path) < 18 * MIB);
+}
+
 /* ---- A full disk */
 
 /* Return a running node whose directory is on a small tmpfs. The tmpfs belongs
