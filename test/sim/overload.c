@@ -221,7 +221,12 @@ static void join_with_large_logs(void) {
     for (int64_t end = now + SECOND; now < end; wait_until(end))
         if (count_learners() > LEARNING_MAX)
             fail("%c catches up in too many chains at a time", m->name);
-    settings.network_delay = usual_delay;
+
+    /* If the delay ended at once, fast records could outrun a slow PAUSE. */
+    while (settings.network_delay > usual_delay) {
+        settings.network_delay = settings.network_delay * 2 / 3;
+        sleep_for(100 * MS);
+    }
     operator_await_convergence();
     check_keys(m);
 }
