@@ -12,6 +12,7 @@
  *     slow-disk        a sync takes as long as a disk of 20 MB/s needs for all
  *                      that the process has written, to whichever file
  *     slow-read        a read takes 10 ms, or goes at 20 MB/s if that is slower
+ *     queued-read      a read takes 110 ms, as if behind many writes
  *     second-read      a read of the same place as the previous one returns a
  *                      damaged byte, as if the file had rotted in between
  *     slow-poll        poll() takes 10 microseconds for each descriptor
@@ -40,14 +41,15 @@
 #include <time.h>
 #include <unistd.h>
 
-#define SLOW_SECONDS 3
-#define BYTES_PER_US 20
-#define SLOW_READ_US 10000
-#define SLOW_POLL_US 10
-#define DAMAGED_BYTE 36 /* This is in the type of a record with a short key. */
-#define CLOCK_SPEED  30
-#define HOUR_SECONDS 3600
-#define SECOND_NS    1000000000
+#define SLOW_SECONDS   3
+#define BYTES_PER_US   20
+#define SLOW_READ_US   10000
+#define QUEUED_READ_US 110000
+#define SLOW_POLL_US   10
+#define DAMAGED_BYTE   36 /* This is in the type of a record with a short key. */
+#define CLOCK_SPEED    30
+#define HOUR_SECONDS   3600
+#define SECOND_NS      1000000000
 
 /* Call the function of libc that `name` replaces. */
 #define REAL(name) (__extension__(__typeof__(name) *) dlsym(RTLD_NEXT, #name))
@@ -139,6 +141,8 @@ ssize_t pread64(int fd, void *data, size_t len, off64_t offset) {
         return failure(EIO);
     if (is_on("slow-read"))
         usleep((useconds_t)MAX(SLOW_READ_US, len / BYTES_PER_US));
+    if (is_on("queued-read"))
+        usleep(QUEUED_READ_US);
 
     ssize_t count = REAL(pread64)(fd, data, len, offset);
     if (is_second_read && count > DAMAGED_BYTE && is_on("second-read"))
