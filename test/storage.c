@@ -327,18 +327,42 @@ TEST_CASE(compaction_keeps_up_with_many_writers) {
         fclose(clients[i]);
 }
 
-/* Each log gets 2.5 MB of keys that expire. Beside a value of 16 MiB, they are
- * little garbage, but only a compaction takes them out of the node's memory. */
+/* Put `count` values of 16 MiB into a log, under keys "keyN" that it has. */
+static void log_fill(const struct node *node, const char *path, int count) {
+    const char *value = repeated('v', 16 * MIB);
+    char key[16];
+
+    shell("grep -ao 'key[0-9]*' %s >keys", path);
+    FILE *keys = fopen("keys", "r");
+    for (int i = 0; i < count; i++) {
+        assert_int_equal(fscanf(keys, "%15s", key), 1);
+        http_expect(node->port, text("PUT /%s", key), "", value, 204);
+    }
+    fclose(keys);
+}
+
+/* Each log gets 2.5 MB of keys that expire. Beside a large value, they are little
+ * garbage, but only a compaction takes them out of the node's memory. However,
+ * they are not worth copying a log of 192 MiB. */
 TEST_CASE(deleted_keys_do_not_pile_up_beside_large_values) {
-    enum { KEYS = 80000, KEY_LEN = 1000 };
+    enum { KEYS = 80000, KEY_LEN = 1000, SEVERAL_TICKS_MS = 500 };
     struct node *node = node_run("-sync second");
     char *line = text("PUT /%s", repeated('k', KEY_LEN));
 
-    http_expect(node->port, "PUT /large", "", repeated('v', 16 * MIB), 201);
-    const char *path = log_containing("large");
+    http_expect_many(node->port, "PUT /key", "-", 2000, 201);
+    log_fill(node, "a/00.log", 1);
+    log_fill(node, "a/01.log", 12);
+    assert_int_equal(link("a/01.log", "original"), 0);
+
     assert_int_equal(http_many(node->port, line, "TTL: 1\r\n", "", KEYS, 201),
                      KEYS);
-    WAIT_UNTIL(file_size(path) < 18 * MIB);
+    WAIT_UNTIL(file_size("a/00.log") < 18 * MIB);
+
+    /* Once all other logs have had their turn, the huge one would get it. */
+    WAIT_UNTIL(shell("[ $(find a -name '*.log' -size +3M | wc -l) = 2 ]") == 0);
+    sleep_ms(SEVERAL_TICKS_MS);
+    assert_int_equal(shell("[ ! -e a/01.copy ] && [ original -ef a/01.log ]"),
+                     0);
 }
 
 /* ---- A full disk */
