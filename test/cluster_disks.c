@@ -145,9 +145,13 @@ TEST_CASE(full_disk_is_named_until_it_has_space) {
     WAIT_UNTIL(node_metric(b, "nodes_full") == 1);
     WAIT_UNTIL(node_metric(c, "disk_full") == 1);
     assert_true(node_metric(a, "disk_full") == 0);
+
+    /* A disk counts as full with less than a MiB of room. If c has measured it
+     * while the file was growing, a smaller value could still be accepted. */
+    char *value = repeated('v', MIB);
     for (const char *name = "abc"; *name != '\0'; name++) {
         int port = node_named(*name)->port;
-        char *reason = http_expect(port, line, "", "value", 507).body;
+        char *reason = http_expect(port, line, "", value, 507).body;
 
         assert_non_null(strstr(reason, "node c is full"));
     }
