@@ -116,6 +116,10 @@ void operator_on_exit(struct machine *m, int status) {
     const char *words = m->process.last_words;
     const char *corrupt = strstr(words, ".log is corrupt");
 
+    /* A stray may have the name of a real node. It adopts the real view if that
+     * is too far ahead to show the fork, and then finds the other process. */
+    bool has_namesake = m->is_zombie || m->is_stray;
+
     if (settings.is_overloaded) {
         fail("%c has exited under overload: %s", m->name, words);
     } else if (status == 0 && m->process.is_decommissioned) {
@@ -128,7 +132,7 @@ void operator_on_exit(struct machine *m, int status) {
         m->restart_at = MAX(m->disk.full_until, now);
     } else if (etcd_was_emptied && strstr(words, "another cluster than")) {
         count("server", "exits for a second cluster in etcd");
-    } else if (m->is_zombie && strstr(words, "taken over")) {
+    } else if (has_namesake && strstr(words, "taken over")) {
         count("server", "exits after being replaced");
     } else if (corrupt && disk_is_corrupt(&m->disk, corrupt[-1] - '0')) {
         count("server", "exits for a corrupt log");
