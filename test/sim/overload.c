@@ -16,6 +16,7 @@
 #define HEAVY_KEYS     120
 #define HEAVY_PATIENCE (40 * SECOND)
 #define LIGHT_PATIENCE (2 * SECOND)
+#define EPOCH_PATIENCE SECOND /* It is added if the view changes. */
 #define BURST_PATIENCE (5 * SECOND)
 #define SMALL_VALUE    54 /* It is "small" for the server, even with a key. */
 #define LEARNING_MAX   2  /* It is the same in build.sh. */
@@ -40,7 +41,12 @@ void overload_check_response(const struct operation *op) {
         return;
     if ((op->status == 0 || op->status >= 500) && !is_refused)
         fail("the light request #%d has got %d", op->id, op->status);
-    if (is_one_step && now > op->began_at + LIGHT_PATIENCE)
+
+    /* A partition moves in three epochs, and each marker waits for the disk. */
+    int64_t deadline = op->began_at + LIGHT_PATIENCE;
+    if (newest_stored_at > op->began_at)
+        deadline += EPOCH_PATIENCE;
+    if (is_one_step && now > deadline)
         fail("the light request #%d has taken too long", op->id);
 }
 
