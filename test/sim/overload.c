@@ -371,10 +371,15 @@ static void writes_through_busy_node(void) {
 static void uploads_to_small_disk(void) {
     struct machine *m = choose_node();
 
-    value_len = (int)PICK(990, VALUE_MAX); /* A window takes two, or one. */
+    /* The hardest case is a window that takes two values, and a disk that has
+     * hardly any room to begin with. So most runs get that case. */
+    bool is_hardest = !one_in(3);
+    size_t free_values = is_hardest ? 5 : (size_t)PICK(5, 7, 13);
+
+    value_len = is_hardest ? 990 : (int)PICK(990, VALUE_MAX);
     may_run_full = true;
     settings.link_speed = SLOW_LINK;
-    m->disk.capacity = disk_used(m) + (size_t)(PICK(5, 7, 13) * value_len);
+    m->disk.capacity = disk_used(m) + free_values * (size_t)value_len;
     sleep_for(300 * MS); /* The other nodes learn of its room. */
     crowd_start(12, put_new_key, 2 * SECOND);
     crowd_await();
