@@ -4,7 +4,7 @@
  * An overloaded cluster must get slower, and stay whole. These tests give a
  * node the fault slow-disk, which writes 20 MB/s. A node that lets more than
  * 40 MB pile up for that disk has a sync of over two seconds, takes the disk
- * for broken, and retires. cluster_network.c overloads the links instead.
+ * for broken, and retires. cluster_congestion.c overloads the links instead.
  */
 #include "cluster.h"
 

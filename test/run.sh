@@ -73,7 +73,7 @@ mkdir -p "$results"
 for program in "$@"; do
     echo "$program 0 passed, 1 failed" >"$results/${program##*/}.summary"
 done
-printf '%s\n' "$@" | xargs -n 1 -P "${JOBS:-6}" "$0" --one
+printf '%s\n' "$@" | xargs -n 1 -P "${JOBS:-7}" "$0" --one
 for program in "$@"; do
     tail -n 1 "$results/${program##*/}.summary"
 done | awk '
