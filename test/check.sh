@@ -31,6 +31,10 @@ for file in test/*.c bench/*.c; do
     [ "$file" = test/fuzz.c ] || gcc $FLAGS -Werror -fsyntax-only "$file"
 done
 clang-format --dry-run -Werror ./*.[ch] test/*.[ch] test/*/*.[ch] bench/*.c
+
+# clang-format leaves comments as they are.
+awk 'length > 80 { print FILENAME ":" FNR ": over 80 columns"; bad = 1 }
+    END { exit bad }' ./*.[ch] test/*.[ch] test/*/*.[ch] bench/*.c
 shellcheck .ci/run test/*.sh test/*/*.sh bench/*.sh
 
 # Part I must compile alone. It only declares the functions of Part II.

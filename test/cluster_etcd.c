@@ -51,8 +51,8 @@ TEST_CASE(failover_waits_for_etcd) {
     assert_int_equal(status_chains_with(a, c), 0);
 }
 
-/* The head c can neither commit nor retire, and would answer after five seconds.
- * Node a does not wait that long, so it must answer its client itself. */
+/* The head c can neither commit nor retire, and would answer only after five
+ * seconds. Node a does not wait that long, so it must answer by itself. */
 TEST_CASE(stopping_node_answers_a_write_that_it_has_forwarded) {
     cluster_create();
     c->can_have_faults = true;

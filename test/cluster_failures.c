@@ -101,7 +101,7 @@ TEST_CASE(any_two_nodes_resume_after_all_are_killed) {
     }
 }
 
-/* Wait until a node reports so many nodes and partitions that are in trouble. */
+/* Wait until a node reports so many nodes and partitions in trouble. */
 static void expect_metrics(const struct node *node, int down, int degraded,
                            int unavailable) {
     WAIT_UNTIL(node_metric(node, "nodes_down") == down);

@@ -246,7 +246,7 @@ TEST_CASE(node_stops_catching_up_before_its_disk_is_full) {
     node_fault(c, "slow-disk", true);
     cluster_spawn("c");
 
-    /* The disk fills. Once c has given up the copy, it has room to try again. */
+    /* The disk fills. Once c gives up the copy, it has room to try again. */
     WAIT_UNTIL(node_logged(c, "c retires") > 0);
     int attempts = node_logged(c, "has begun to catch up");
     WAIT_UNTIL(node_logged(c, "has begun to catch up") > attempts ||
@@ -350,7 +350,7 @@ TEST_CASE(cold_reads_do_not_hold_up_the_heartbeats) {
 }
 
 /* Each of these reads blocks c for a fifth of a second. If c read on without a
- * rest, all of them would end before the large write had got through its link. */
+ * rest, all of them would end before the large write had crossed its link. */
 TEST_CASE(cold_reads_of_large_values_leave_time_for_writes) {
     cluster_create();
     overload_start("", BUSY, "slow-read");

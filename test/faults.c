@@ -46,7 +46,7 @@
 #define SLOW_READ_US   10000
 #define QUEUED_READ_US 110000
 #define SLOW_POLL_US   10
-#define DAMAGED_BYTE   36 /* This is in the type of a record with a short key. */
+#define DAMAGED_BYTE   36 /* It is in the type of a record with a short key. */
 #define CLOCK_SPEED    30
 #define HOUR_SECONDS   3600
 #define SECOND_NS      1000000000

@@ -337,7 +337,7 @@ static void fuzz_http(void) {
 /* ---- etcd: A node gets over replies that are cut off. If it took one for an
  * empty etcd, it would exit. Any other reply must merely do no harm. */
 
-/* In the first view, the node is in slot 0, and has every role in some chain. */
+/* In the first view, the node has slot 0, and every role in some chain. */
 static const struct view first_view = {
     .format = FORMAT,
     .number = 1,

@@ -341,9 +341,9 @@ static void log_fill(const struct node *node, const char *path, int count) {
     fclose(keys);
 }
 
-/* Each log gets 2.5 MB of keys that expire. Beside a large value, they are little
- * garbage, but only a compaction takes them out of the node's memory. However,
- * they are not worth copying a log of 192 MiB. */
+/* Each log gets 2.5 MB of keys that expire. Beside a large value, they are
+ * little garbage, but only a compaction takes them out of the node's memory.
+ * However, they are not worth copying a log of 192 MiB. */
 TEST_CASE(deleted_keys_do_not_pile_up_beside_large_values) {
     enum { KEYS = 80000, KEY_LEN = 1000, SEVERAL_TICKS_MS = 500 };
     struct node *node = node_run("-sync second");

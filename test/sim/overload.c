@@ -214,8 +214,8 @@ static size_t file_size(struct machine *m, int partition, const char *suffix) {
 /* ---- The overloads. */
 
 /* A node joins, and its disk needs seconds for each log. A chain with a learner
- * is not compacted, so the node must not enlist in all chains at once. That also
- * holds if the answer to its FETCH takes a few ticks. */
+ * is not compacted, so the node must not enlist in all chains at once. That
+ * also holds if the answer to its FETCH takes a few ticks. */
 static void join_with_large_logs(void) {
     fill(90, VALUE_MAX);
     settings.disk_speed = SLOW_DISK;
