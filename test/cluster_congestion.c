@@ -101,14 +101,14 @@ static void expect_write_to_pass_a_flood(const struct node *node) {
     put(node, key, repeated('v', 5000));
 }
 
-/* Small values need not wait for the window, so they must not use it up. */
+/* Small values have their own window, and must not use up the main one. */
 TEST_CASE(small_writes_do_not_starve_larger_ones_at_the_head) {
     network_start(PLAIN_SERVER);
     network_limit(b, "100mbit");
     expect_write_to_pass_a_flood(a);
 }
 
-/* The same holds for the lane through which b forwards them. */
+/* Nor must they use up the lane through which b forwards them. */
 TEST_CASE(small_writes_do_not_starve_larger_ones_in_a_lane) {
     network_start(PLAIN_SERVER);
     network_limit(a, "100mbit");

@@ -69,17 +69,22 @@ TEST_CASE(node_with_a_slow_disk_copies_a_large_log) {
     neighbors_apply(expect_read, c, &neighbors);
 }
 
-/* Make each iteration of a node take 20 ms, by opening idle connections. */
-static void crowd_connect(const struct node *node) {
-    enum { CONNECTIONS = 2000, FILES = 3 * CONNECTIONS };
+/* Allow this test to open so many files, or else skip it. */
+static void files_require(rlim_t count) {
     struct rlimit files;
 
     getrlimit(RLIMIT_NOFILE, &files);
-    if (files.rlim_max < FILES)
+    if (files.rlim_max < count)
         test_skip("the limit on open files is too low");
     files.rlim_cur = files.rlim_max;
     setrlimit(RLIMIT_NOFILE, &files);
+}
 
+/* Make each iteration of a node take 20 ms, by opening idle connections. */
+static void crowd_connect(const struct node *node) {
+    enum { CONNECTIONS = 2000 };
+
+    files_require(3 * CONNECTIONS);
     for (int i = 0; i < CONNECTIONS; i++)
         assert_non_null(http_connect(node->port));
     node_fault(node, "slow-poll", true);
@@ -185,6 +190,28 @@ TEST_CASE(flood_of_writes_is_slowed_down) {
 
 TEST_CASE(flood_of_writes_is_slowed_down_with_sync_second) {
     check_flood_of_new_keys("-sync second");
+}
+
+/* Thousands of small writes add up. If they were all appended before one sync,
+ * they would take the disk from compaction, and garbage would fill the disk. */
+TEST_CASE(small_writes_have_a_window_too) {
+    enum { WRITERS = 2000, LEN = 4096, WINDOW_BYTES = 4 * MIB };
+    const char *value = repeated('v', LEN);
+
+    files_require(2 * WRITERS);
+    a = node_new("a");
+    a->prefix = PLAIN_SERVER;
+    a->can_have_faults = true;
+    node_start(a);
+    node_fault(a, "hanging-sync", true);
+    for (int i = 0; i < WRITERS; i++)
+        http_start(a->port, text("PUT /%d", i), "", value);
+
+    WAIT_UNTIL(node_metric(a, "writes_waiting") == 1);
+    assert_in_range(node_metric(a, "log_bytes"), WINDOW_BYTES,
+                    WINDOW_BYTES + MIB);
+    node_fault(a, "hanging-sync", false);
+    put(a, "/key", value);
 }
 
 /* If compaction copied all that is written while it runs, its draft would fill

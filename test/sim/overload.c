@@ -308,7 +308,7 @@ static void hot_key_in_large_log(void) {
     crowd_await();
 }
 
-/* Small values never wait for the window, so there are more of them on their
+/* Small values never wait for their lane, so there are more of them on their
  * way than a link can carry within the timeout of a request. */
 static void slow_commits(void) {
     may_delay_all = true;
