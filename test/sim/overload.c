@@ -18,7 +18,8 @@
 #define LIGHT_PATIENCE (2 * SECOND)
 #define EPOCH_PATIENCE SECOND /* It is added if the view changes. */
 #define BURST_PATIENCE (5 * SECOND)
-#define SMALL_VALUE    54 /* It is "small" for the server, even with a key. */
+#define SMALL_VALUE    54 /* It is "small" for the server. */
+#define TINY_VALUE     1  /* 200 such writes fit into a window. */
 #define LEARNING_MAX   2  /* It is the same in build.sh. */
 
 static int value_len;                /* The usual length of a heavy value. */
@@ -148,7 +149,7 @@ static int burst_size; /* So many writes of a burst are under way. */
 static void *burst_main(void *unused) {
     int key = HEAVY_KEYS - 1;
 
-    put_with_len(random_running_machine(crowded_node), key, SMALL_VALUE);
+    put_with_len(random_running_machine(crowded_node), key, TINY_VALUE);
     burst_size--;
     return unused;
 }
@@ -263,7 +264,8 @@ static void compact_large_logs(void) {
 /* Clients write new keys faster than the disks can take them. On a standalone
  * node with -sync second, only the limit on its own backlog holds them back. */
 static void flood_of_writes(void) {
-    value_len = (int)PICK(500, VALUE_MAX);
+    value_len = (int)PICK(SMALL_VALUE, 500, VALUE_MAX);
+    may_delay_all = value_len == SMALL_VALUE;
     settings.disk_speed = SLOW_DISK;
     crowd_start(80, put_new_key, SECOND);
     crowd_await();
@@ -308,11 +310,11 @@ static void hot_key_in_large_log(void) {
     crowd_await();
 }
 
-/* Small values never wait for their lane, so there are more of them on their
- * way than a link can carry within the timeout of a request. */
+/* Tiny values hardly fill their window, so there are more of them on their way
+ * than a link can carry within the timeout of a request. */
 static void slow_commits(void) {
     may_delay_all = true;
-    value_len = SMALL_VALUE;
+    value_len = TINY_VALUE;
     settings.link_speed = SLOW_LINK / 2;
     crowd_start(200, put_hot_key, 0);
     crowd_await();
