@@ -193,9 +193,10 @@ TEST_CASE(flood_of_writes_is_slowed_down_with_sync_second) {
 }
 
 /* Thousands of small writes add up. If they were all appended before one sync,
- * they would take the disk from compaction, and garbage would fill the disk. */
+ * they would take the disk from compaction, and garbage would fill the disk.
+ * But those of one key must not keep the other partitions out of the window. */
 TEST_CASE(small_writes_have_a_window_too) {
-    enum { WRITERS = 2000, LEN = 4096, WINDOW_BYTES = 4 * MIB };
+    enum { WRITERS = 2000, LEN = 4096, WINDOW_BYTES = 4 * MIB, OTHER_KEYS = 5 };
     const char *value = repeated('v', LEN);
 
     files_require(2 * WRITERS);
@@ -205,13 +206,20 @@ TEST_CASE(small_writes_have_a_window_too) {
     node_start(a);
     node_fault(a, "hanging-sync", true);
     for (int i = 0; i < WRITERS; i++)
-        http_start(a->port, text("PUT /%d", i), "", value);
-
+        http_start(a->port, "PUT /hot", "", value);
     WAIT_UNTIL(node_metric(a, "writes_waiting") == 1);
-    assert_in_range(node_metric(a, "log_bytes"), WINDOW_BYTES,
-                    WINDOW_BYTES + MIB);
+    assert_in_range(node_metric(a, "log_bytes"), MIB, WINDOW_BYTES);
+
+    /* At least one of these keys belongs to another partition. It must get in
+     * before the flood's writes time out. */
+    double errors = node_metric(a, "responses_5xx_total");
+    for (int i = 0; i < OTHER_KEYS; i++)
+        http_start(a->port, text("PUT /%d", i), "", "light");
+    WAIT_UNTIL(shell("grep -q light a/*.log") == 0);
+    assert_int_equal(node_metric(a, "responses_5xx_total"), errors);
+
     node_fault(a, "hanging-sync", false);
-    put(a, "/key", value);
+    put(a, "/hot", value);
 }
 
 /* If compaction copied all that is written while it runs, its draft would fill
