@@ -138,6 +138,23 @@ TEST_CASE(key_that_is_deleted_during_a_slow_compaction_stays_deleted) {
     neighbors_apply(expect_read, a, &neighbors);
 }
 
+/* ---- Clients that give up */
+
+/* Only CLIENTS_MAX limits the results that wait for a link. So a client must
+ * count as long as its wait is on another node, and can get a result there. */
+TEST_CASE(waiter_that_leaves_counts_until_its_wait_is_back) {
+    enum { TIME_TO_NOTICE_MS = 500 };
+
+    cluster_start("abcd");
+    char *line = text("GET %s?wait=60", key_with_rank(d, "/key", -1));
+    FILE *waiter = http_start(d->port, line, "", NULL);
+
+    assert_false(http_has_input(waiter, TIME_TO_NOTICE_MS));
+    shutdown(fileno(waiter), SHUT_WR);
+    assert_false(http_has_input(waiter, TIME_TO_NOTICE_MS));
+    assert_int_equal(request_end(waiter).status, 404);
+}
+
 /* ---- Floods. Only the disk of c is slow, so the others must wait for c. */
 
 /* The view in which the overload has begun. */
