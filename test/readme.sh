@@ -707,7 +707,8 @@ run make stop
 
 # The first exception is a picture, and the benchmarks take minutes.
 step "No block of the README has been left out"
-printf '%s\n' "How it works 1" "Performance 1" "Performance 2" >>used
+printf '%s\n' "How it works 1" "Performance 1" "Performance 2" \
+    "The long run 1" >>used
 awk '/^```/ && (is_code = !is_code) { print title, ++count }
     !is_code && sub(/^#+ /, "") { title = $0; count = 0 }' README.md >blocks
 run prints "" grep -vxFf used blocks
