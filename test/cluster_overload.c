@@ -421,3 +421,38 @@ TEST_CASE(cold_reads_of_large_values_leave_time_for_writes) {
     process_wait(readers);
     overload_finish();
 }
+
+/* ---- Many clients at the same moment. The fault slow-client lets a few
+ * hundred of them keep a node as busy as many thousands do. */
+
+/* One commit finishes all these reads. If the node responded to them in one
+ * iteration, it would do nothing else for three seconds. */
+TEST_CASE(reads_that_end_with_one_commit_are_answered_in_turns) {
+    enum { TIME_TO_EXECUTE_MS = 1000 };
+    const char *value = repeated('v', 60000);
+    FILE *readers[300];
+    size_t answered = 0;
+
+    a = node_new("a");
+    a->prefix = PLAIN_SERVER;
+    a->can_have_faults = true;
+    node_start(a);
+    node_fault(a, "hanging-sync", true);
+    FILE *writer = http_start(a->port, "PUT /key", "", value);
+    WAIT_UNTIL(node_metric(a, "log_bytes") > strlen(value));
+    for (size_t i = 0; i < COUNT(readers); i++)
+        readers[i] = http_start(a->port, "GET /key", "", NULL);
+    sleep_ms(TIME_TO_EXECUTE_MS);
+
+    node_fault(a, "slow-client", true);
+    node_fault(a, "hanging-sync", false);
+    assert_int_equal(request_end(writer).status, 201);
+    http_expect(a->port, "GET /_health", "", NULL, 200);
+    for (size_t i = 0; i < COUNT(readers); i++)
+        answered += http_has_input(readers[i], 0);
+    assert_in_range(answered, 0, COUNT(readers) - 1);
+
+    node_fault(a, "slow-client", false);
+    for (size_t i = 0; i < COUNT(readers); i++)
+        assert_string_equal(request_end(readers[i]).body, value);
+}

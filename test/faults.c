@@ -16,6 +16,7 @@
  *     second-read      a read of the same place as the previous one returns a
  *                      damaged byte, as if the file had rotted in between
  *     slow-poll        poll() takes 10 microseconds for each descriptor
+ *     slow-client      reading a GET or writing a response takes 10 ms
  *     stuck-socket     write() takes everything but a final '$'
  *     no-space         a write fails with ENOSPC, although the disk has space
  *     fast-clock       the monotonic clock runs 30 times as fast
@@ -37,6 +38,7 @@
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 #include <sys/param.h>
 #include <time.h>
 #include <unistd.h>
@@ -46,6 +48,7 @@
 #define SLOW_READ_US   10000
 #define QUEUED_READ_US 110000
 #define SLOW_POLL_US   10
+#define SLOW_CLIENT_US 10000
 #define DAMAGED_BYTE   36 /* It is in the type of a record with a short key. */
 #define CLOCK_SPEED    30
 #define HOUR_SECONDS   3600
@@ -150,9 +153,26 @@ ssize_t pread64(int fd, void *data, size_t len, off64_t offset) {
     return count;
 }
 
+/* Let slow-client delay a call whose data begins with `start`. */
+static void delay_if(const void *data, size_t len, const char *start) {
+    bool matches = len >= strlen(start) && !memcmp(data, start, strlen(start));
+
+    if (matches && is_on("slow-client"))
+        usleep(SLOW_CLIENT_US);
+}
+
+ssize_t read(int fd, void *data, size_t len) {
+    ssize_t count = REAL(read)(fd, data, len);
+
+    if (count > 0)
+        delay_if(data, (size_t)count, "GET ");
+    return count;
+}
+
 ssize_t write(int fd, const void *data, size_t len) {
     bool has_mark = len > 0 && ((const char *)data)[len - 1] == '$';
 
+    delay_if(data, len, "HTTP/");
     if (!has_mark || !is_on("stuck-socket"))
         return REAL(write)(fd, data, len);
     return len > 1 ? REAL(write)(fd, data, len - 1) : failure(EAGAIN);
