@@ -428,8 +428,8 @@ TEST_CASE(cold_reads_of_large_values_leave_time_for_writes) {
 /* One commit finishes all these reads. If the node responded to them in one
  * iteration, it would do nothing else for three seconds. */
 TEST_CASE(reads_that_end_with_one_commit_are_answered_in_turns) {
-    enum { TIME_TO_EXECUTE_MS = 1000 };
-    const char *value = repeated('v', 60000);
+    enum { LEN = 60000, TIME_TO_EXECUTE_MS = 1000 };
+    const char *value = repeated('v', LEN);
     FILE *readers[300];
     size_t answered = 0;
 
@@ -439,7 +439,7 @@ TEST_CASE(reads_that_end_with_one_commit_are_answered_in_turns) {
     node_start(a);
     node_fault(a, "hanging-sync", true);
     FILE *writer = http_start(a->port, "PUT /key", "", value);
-    WAIT_UNTIL(node_metric(a, "log_bytes") > strlen(value));
+    WAIT_UNTIL(node_metric(a, "log_bytes") > LEN);
     for (size_t i = 0; i < COUNT(readers); i++)
         readers[i] = http_start(a->port, "GET /key", "", NULL);
     sleep_ms(TIME_TO_EXECUTE_MS);
@@ -455,4 +455,21 @@ TEST_CASE(reads_that_end_with_one_commit_are_answered_in_turns) {
     node_fault(a, "slow-client", false);
     for (size_t i = 0; i < COUNT(readers); i++)
         assert_string_equal(request_end(readers[i]).body, value);
+}
+
+/* Receiving these requests takes c three seconds. If it did that in one
+ * iteration, it would send no heartbeats, and be evicted. */
+TEST_CASE(burst_of_requests_does_not_hold_up_the_heartbeats) {
+    FILE *clients[300];
+
+    cluster_create();
+    overload_start("", BUSY, "slow-client");
+    for (size_t i = 0; i < COUNT(clients); i++)
+        clients[i] = http_connect(c->port);
+    for (size_t i = 0; i < COUNT(clients); i++)
+        assert_true(http_send(clients[i], "GET /_health", "", NULL, 0));
+    for (size_t i = 0; i < COUNT(clients); i++)
+        assert_int_equal(request_end(clients[i]).status, 200);
+    node_fault(c, "slow-client", false);
+    overload_finish();
 }
