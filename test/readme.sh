@@ -360,6 +360,16 @@ stop_load() {
     [ ! -s load.log ] || fail "a request failed"
 }
 
+count_requests_of_c() {
+    curl -fsS 10.0.0.3:8000/_metrics | grep '^estoraje_request_seconds_count'
+}
+
+haproxy_uses_c() {
+    count_before=$(count_requests_of_c)
+    curl -fsS '10.0.0.1:8080/key[1-3]'
+    [ "$(count_requests_of_c)" != "$count_before" ]
+}
+
 # has_alert LABELS [PERIOD]
 has_alert() {
     curl -fsS 10.0.0.1:9090/api/v1/query --data-urlencode \
@@ -426,13 +436,17 @@ stop_load
 run has_alert "alertname!~'Quick.*',alertstate='pending'" 10m
 run prints "" has_alert "alertname!~'Quick.*',alertstate='firing'" 10m
 
-# One of three requests goes to the frozen node. curl exits with 28 if it hangs,
-# and a 503 would wrongly promise that the write has not been applied.
+# haproxy takes a restarted node back only after two checks, a second apart.
+eventually haproxy_uses_c
+
+# One of three requests goes to the frozen node, and haproxy must end it with 502.
+# curl exits with 28 if it hangs, and a 503 would wrongly promise that the write
+# has not been applied.
 step "A frozen node behind haproxy"
 on c 'kill -STOP $(pgrep -f "[-]name c ")'
 curl -sZm 20 --parallel-immediate -d x -w '%{exitcode} %{http_code}\n' \
     -o /dev/null '10.0.0.1:8080/frozen[1-3]' >frozen 2>/dev/null
-run grep -v ' 20' frozen
+run grep ' 502' frozen
 run prints "" grep -e '^28' -e 503 frozen
 
 step "A node is down, and so is its member of etcd"
