@@ -428,7 +428,7 @@ TEST_CASE(cold_reads_of_large_values_leave_time_for_writes) {
 /* One commit finishes all these reads. If the node responded to them in one
  * iteration, it would do nothing else for three seconds. */
 TEST_CASE(reads_that_end_with_one_commit_are_answered_in_turns) {
-    enum { LEN = 60000, TIME_TO_EXECUTE_MS = 1000 };
+    enum { LEN = 60000 };
     const char *value = repeated('v', LEN);
     FILE *readers[300];
     size_t answered = 0;
@@ -442,7 +442,9 @@ TEST_CASE(reads_that_end_with_one_commit_are_answered_in_turns) {
     WAIT_UNTIL(node_metric(a, "log_bytes") > LEN);
     for (size_t i = 0; i < COUNT(readers); i++)
         readers[i] = http_start(a->port, "GET /key", "", NULL);
-    sleep_ms(TIME_TO_EXECUTE_MS);
+
+    /* The other two clients are the writer and the request for the metric. */
+    WAIT_UNTIL(node_metric(a, "clients") >= COUNT(readers) + 2);
 
     node_fault(a, "slow-client", true);
     node_fault(a, "hanging-sync", false);
