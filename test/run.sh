@@ -73,7 +73,12 @@ mkdir -p "$results"
 for program in "$@"; do
     echo "$program 0 passed, 1 failed" >"$results/${program##*/}.summary"
 done
-printf '%s\n' "$@" | xargs -n 1 -P "${JOBS:-7}" "$0" --one
+
+# This program needs the whole processor, so it runs before the others.
+alone=build/test/cluster_memory
+printf '%s\n' "$@" | grep -x $alone | xargs -r "$0" --one
+printf '%s\n' "$@" | grep -vx $alone | xargs -r -n 1 -P "${JOBS:-7}" "$0" --one
+
 for program in "$@"; do
     tail -n 1 "$results/${program##*/}.summary"
 done | awk '

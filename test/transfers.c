@@ -3,7 +3,7 @@
  *
  * A node holds a value in memory while it travels. No number of clients may
  * make that memory grow without bound, or keep other clients from being served.
- * cluster_disks.c measures the memory while thirty clients transfer values.
+ * cluster_memory.c measures the memory while thirty clients transfer values.
  */
 #include "harness.h"
 
