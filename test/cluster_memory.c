@@ -1,9 +1,9 @@
 /*
  * cluster_memory.c - The memory that nodes need for the largest values.
  *
- * run.sh runs this program by itself. Thirty transfers keep two cores busy.
- * Beside other clusters, a node could then wait a second for a core, and be
- * evicted for its silence.
+ * run.sh runs no other test at the same time, because thirty transfers keep two
+ * cores busy. If other clusters ran too, a node could wait a second for a core,
+ * and be evicted.
  */
 #include "cluster.h"
 
@@ -64,7 +64,7 @@ TEST_CASE(large_values_get_no_more_memory_than_they_need) {
 }
 
 /* A node of a small cluster admits four such uploads. If all nodes of a large
- * one did that, and forwarded them to one head, it would exceed 512 MiB. */
+ * cluster forwarded four to one head, the head would need over 512 MiB. */
 TEST_CASE(node_of_a_large_cluster_admits_fewer_large_values) {
     const char *length = text("Content-Length: %zu\r\n", VALUE_LEN);
     const char *beginning = repeated('v', 70000);

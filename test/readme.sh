@@ -365,9 +365,10 @@ count_requests_of_c() {
 }
 
 haproxy_uses_c() {
-    count_before=$(count_requests_of_c)
-    curl -fsS '10.0.0.1:8080/key[1-3]'
-    [ "$(count_requests_of_c)" != "$count_before" ]
+    count_before=$(count_requests_of_c) || return 1
+    curl -fsS '10.0.0.1:8080/key[1-3]' || return 1
+    count_after=$(count_requests_of_c) || return 1
+    [ "$count_after" != "$count_before" ]
 }
 
 # has_alert LABELS [PERIOD]
@@ -436,17 +437,15 @@ stop_load
 run has_alert "alertname!~'Quick.*',alertstate='pending'" 10m
 run prints "" has_alert "alertname!~'Quick.*',alertstate='firing'" 10m
 
-# haproxy takes a restarted node back only after two checks, a second apart.
-eventually haproxy_uses_c
-
-# One of three requests goes to the frozen node, and haproxy must end it with 502.
-# curl exits with 28 if it hangs, and a 503 would wrongly promise that the write
-# has not been applied.
+# Once haproxy has taken c back after its restart, one of three requests goes to
+# c, and haproxy must end it with 502. curl exits with 28 if it hangs, and a 503
+# would wrongly promise that the write has not been applied.
 step "A frozen node behind haproxy"
+eventually haproxy_uses_c
 on c 'kill -STOP $(pgrep -f "[-]name c ")'
 curl -sZm 20 --parallel-immediate -d x -w '%{exitcode} %{http_code}\n' \
     -o /dev/null '10.0.0.1:8080/frozen[1-3]' >frozen 2>/dev/null
-run grep ' 502' frozen
+run prints 1 grep -c ' 502' frozen
 run prints "" grep -e '^28' -e 503 frozen
 
 step "A node is down, and so is its member of etcd"

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Run test programs side by side, and sum up their results.
+# Run test programs, most of them side by side, and sum up their results.
 #
 # Usage: run.sh PROGRAM...
 #
@@ -74,7 +74,7 @@ for program in "$@"; do
     echo "$program 0 passed, 1 failed" >"$results/${program##*/}.summary"
 done
 
-# This program needs the whole processor, so it runs before the others.
+# cluster_memory needs all cores, so the other programs wait until it has ended.
 alone=build/test/cluster_memory
 printf '%s\n' "$@" | grep -x $alone | xargs -r "$0" --one
 printf '%s\n' "$@" | grep -vx $alone | xargs -r -n 1 -P "${JOBS:-7}" "$0" --one
