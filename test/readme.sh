@@ -437,15 +437,16 @@ stop_load
 run has_alert "alertname!~'Quick.*',alertstate='pending'" 10m
 run prints "" has_alert "alertname!~'Quick.*',alertstate='firing'" 10m
 
-# Once haproxy has taken c back after its restart, one of three requests goes to
-# c, and haproxy must end it with 502. curl exits with 28 if it hangs, and a 503
-# would wrongly promise that the write has not been applied.
+# Node c has just restarted, so wait until haproxy uses it again, and then freeze
+# it. At least one of three requests goes to c, and must get 502 from haproxy.
+# curl exits with 28 if a request hangs, and a 503 would wrongly promise that the
+# write has not been applied.
 step "A frozen node behind haproxy"
 eventually haproxy_uses_c
 on c 'kill -STOP $(pgrep -f "[-]name c ")'
 curl -sZm 20 --parallel-immediate -d x -w '%{exitcode} %{http_code}\n' \
     -o /dev/null '10.0.0.1:8080/frozen[1-3]' >frozen 2>/dev/null
-run prints 1 grep -c ' 502' frozen
+run grep ' 502' frozen
 run prints "" grep -e '^28' -e 503 frozen
 
 step "A node is down, and so is its member of etcd"
