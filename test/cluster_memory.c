@@ -63,8 +63,8 @@ TEST_CASE(large_values_get_no_more_memory_than_they_need) {
                     5 * VALUE_LEN);
 }
 
-/* A node of a small cluster admits four such uploads. If all nodes of a large
- * cluster forwarded four to one head, the head would need over 512 MiB. */
+/* A node of a small cluster admits four such uploads. If each of 16 nodes
+ * forwarded four to the same head, that head would need 1 GiB. */
 TEST_CASE(node_of_a_large_cluster_admits_fewer_large_values) {
     const char *length = text("Content-Length: %zu\r\n", VALUE_LEN);
     const char *beginning = repeated('v', 70000);

@@ -443,8 +443,8 @@ TEST_CASE(reads_that_end_with_one_commit_are_answered_in_turns) {
     for (size_t i = 0; i < COUNT(readers); i++)
         readers[i] = http_start(a->port, "GET /key", "", NULL);
 
-    /* The node receives the reads before our later request for the metric. That
-     * request and the writer are the other two clients. */
+    /* Wait until the node has accepted all readers. The writer and the request
+     * for the metric count as clients too. */
     WAIT_UNTIL(node_metric(a, "clients") >= COUNT(readers) + 2);
 
     node_fault(a, "slow-client", true);

@@ -74,7 +74,7 @@ for program in "$@"; do
     echo "$program 0 passed, 1 failed" >"$results/${program##*/}.summary"
 done
 
-# cluster_memory needs all cores, so the other programs wait until it has ended.
+# cluster_memory keeps two cores busy, so the other programs wait until it has ended.
 alone=build/test/cluster_memory
 printf '%s\n' "$@" | grep -x $alone | xargs -r "$0" --one
 printf '%s\n' "$@" | grep -vx $alone | xargs -r -n 1 -P "${JOBS:-7}" "$0" --one
