@@ -497,14 +497,15 @@ on a "mkdir /root/small && mount -t tmpfs -o size=8m none /root/small &&
     ! estoraje-backup /root/small"
 has_printed 'must be free'
 
-# Overwrite a byte of a live log in place, and repair it afterwards.
-run curl -f -d rotting 10.0.0.1:8000/rot
-place=$(enter a 'grep -abo rotrotting /var/lib/estoraje/*.log')
+# Overwrite a byte of a live log in place, and repair it afterwards. We damage a
+# key that was written long ago. The log's header may not cover a new record yet,
+# and the damage would then pass for a torn write.
+place=$(enter a 'grep -abo key1value /var/lib/estoraje/*.log')
 poke="dd conv=notrunc bs=1 of=${place%%:*} seek=$(echo "$place" | cut -d : -f 2)"
 on a "printf X | $poke"
 refuses a "Backing up" 2
 has_printed 'FAILED.*log is corrupt'
-on a "printf r | $poke"
+on a "printf k | $poke"
 run prints 2 enter a 'ls /var/backups/estoraje | wc -l'
 
 step "etcd is down"
