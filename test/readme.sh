@@ -405,7 +405,7 @@ follow "a b c" Installing 5
 follow "a b c" Installing 6
 eventually has_logged c "cannot listen"
 on c 'ip address add 10.0.0.3/24 dev eth0'
-run prints "$(block Installing 7 | sed 1d)" \
+eventually prints "$(block Installing 7 | sed 1d)" \
     enter c "$(line 1 Installing 7 | cut -c 3-)"
 run curl -fsS --fail-early -d value '10.0.0.1:8000/key[1-300]'
 
@@ -627,7 +627,7 @@ logs_quote a "A disk is full"
 fires EstorajeDiskFull
 follow c "A disk is full" 2
 has_printed junk
-run prints 507 code -d x 10.0.0.1:8000/more
+eventually prints 507 code -d x 10.0.0.1:8000/more
 on c 'systemctl stop estoraje; umount /var/lib/estoraje'
 follow a "A disk is full" 3
 has_printed 201
