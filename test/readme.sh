@@ -14,7 +14,7 @@ PATH=$PATH:/usr/sbin:/sbin
 if [ $$ != 1 ]; then
     test/need.sh etcdctl:etcd-client ip:iproute2 haproxy:haproxy nginx:nginx \
         ccache:ccache chromium:chromium jq:jq promtool:prometheus \
-        logger:bsdutils pgrep:procps nft:nftables || exit 1
+        logger:bsdutils pgrep:procps nft:nftables socat:socat wrk:wrk || exit 1
     isolate="unshare -rnmpf --kill-child --mount-proc"
     if ! error=$($isolate ip link add switch type bridge 2>&1); then
         echo "Skipped: this user cannot create namespaces ($error)."
@@ -422,18 +422,37 @@ $(block Alerts 2 | sed 's/15s/500ms/; s/estoraje.yml/&, quick.yml/')' >prometheu
         >/etc/systemd/system/haproxy.service"
 follow a Alerts 3
 on a 'curl -fsS 10.0.0.1:8000/_metrics | promtool check metrics'
+
+# Debian's haproxy.cfg begins with this socket.
+mkdir haproxy
+on a "printf 'global\nstats socket /run/haproxy/admin.sock level admin\n' \
+    >/etc/haproxy/haproxy.cfg"
 on a "echo '$(block haproxy 1)' >>/etc/haproxy/haproxy.cfg"
 follow a haproxy 2
 
+# wrk keeps haproxy busy. If a node were not drained, some requests would be on
+# their way to it when haproxy marks it as down, and they would fail.
 step "Restarting and upgrading under load, behind haproxy"
 eventually curl -f 10.0.0.1:9090/-/ready
 start_load 10.0.0.1:8080
+wrk -t 1 -c 8 -d 600 --timeout 20 http://10.0.0.1:8080/key1 >wrk.log &
+wrk=$!
+follow a haproxy 3 'NODE=a STATE=drain'
 follow a Restarting
+follow a haproxy 3 'NODE=a STATE=ready'
+follow a haproxy 3 'NODE=b STATE=drain'
 follow b Restarting 2
 on b 'estoraje-check 60'
+follow a haproxy 3 'NODE=b STATE=ready'
+follow a haproxy 3 'NODE=c STATE=drain'
 follow c Upgrading 1
 follow c Upgrading 2
+follow a haproxy 3 'NODE=c STATE=ready'
+kill -INT $wrk
+wait $wrk
 stop_load
+run grep '[1-9][0-9]* requests in' wrk.log
+run prints "" grep -e 'Socket errors' -e Non-2xx wrk.log
 run has_alert "alertname!~'Quick.*',alertstate='pending'" 10m
 run prints "" has_alert "alertname!~'Quick.*',alertstate='firing'" 10m
 
