@@ -364,6 +364,10 @@ count_requests_of_c() {
     curl -fsS 10.0.0.3:8000/_metrics | grep '^estoraje_request_seconds_count'
 }
 
+# set_state NODE STATE
+# socat succeeds even if haproxy rejects the command, so we check the output.
+set_state() { run prints "" enter a "NODE=$1 STATE=$2; $(block haproxy 3)"; }
+
 haproxy_uses_c() {
     count_before=$(count_requests_of_c) || return 1
     curl -fsS '10.0.0.1:8080/key[1-3]' || return 1
@@ -437,17 +441,17 @@ eventually curl -f 10.0.0.1:9090/-/ready
 start_load 10.0.0.1:8080
 wrk -t 1 -c 8 -d 600 --timeout 20 http://10.0.0.1:8080/key1 >wrk.log &
 wrk=$!
-follow a haproxy 3 'NODE=a STATE=drain'
+set_state a drain
 follow a Restarting
-follow a haproxy 3 'NODE=a STATE=ready'
-follow a haproxy 3 'NODE=b STATE=drain'
+set_state a ready
+set_state b drain
 follow b Restarting 2
 on b 'estoraje-check 60'
-follow a haproxy 3 'NODE=b STATE=ready'
-follow a haproxy 3 'NODE=c STATE=drain'
+set_state b ready
+set_state c drain
 follow c Upgrading 1
 follow c Upgrading 2
-follow a haproxy 3 'NODE=c STATE=ready'
+set_state c ready
 kill -INT $wrk
 wait $wrk
 stop_load
