@@ -297,3 +297,23 @@ TEST_CASE(waiting_and_expiry_outlive_the_head) {
     assert_true(
         strcmp(response_header(new, "ETag"), response_header(old, "ETag")) > 0);
 }
+
+/* `make test` builds $ESTORAJE_NEXT with the next protocol number. */
+TEST_CASE(node_with_another_protocol_is_refused_in_one_line) {
+    cluster_start("abc");
+    load_start("ab", FAILOVER);
+    node_kill(c);
+    c->prefix = "sh -c 'exec \"$ESTORAJE_NEXT\" \"$@\"'";
+    node_spawn(c);
+    WAIT_UNTIL(status_chains_with(a, c) == 0);
+    WAIT_UNTIL(node_logged(c, "is unavailable: it") > 0);
+
+    assert_int_equal(node_logged(a, "c speaks protocol"), 1);
+    assert_int_equal(node_logged(c, "a speaks protocol"), 1);
+    assert_int_equal(node_logged(c, "we hear nothing"), 0);
+
+    node_stop(c);
+    c->prefix = "";
+    cluster_add("c");
+    load_finish();
+}
