@@ -277,8 +277,19 @@ TEST_CASE(standalone_node_describes_itself) {
           {"DELETE /_nodes/delete/b", "", 404, NULL, "/_cluster_status\n"},
           {"PUT /key", "", 201, repeated('v', 77000)},
           {"GET /_metrics", "", 200, NULL, "\nestoraje_live_bytes 770"},
-          {"GET /_metrics", "", 200, NULL, "_responses_4xx_total 2\n"},
           {"GET /_metrics", "", 200, NULL, "\nestoraje_ready 1\n"});
+}
+
+TEST_CASE(response_counters_leave_out_the_reserved_paths) {
+    STEPS({"PUT /_ready", "", 403, "1"},
+          {"GET /key", "", 404},
+          {"PUT /key", "", 201, "1"},
+          {"GET /?list", "", 200},
+          {"GET /key", IF_NONE_MATCH("ETAG"), 304},
+          {"GET /_metrics", "", 200, NULL, "_responses_2xx_total 2\n"},
+          {"GET /_metrics", "", 200, NULL, "_responses_3xx_total 1\n"},
+          {"GET /_metrics", "", 200, NULL, "_responses_4xx_total 1\n"},
+          {"GET /_metrics", "", 200, NULL, "_responses_5xx_total 0\n"});
 }
 /* clang-format on */
 
