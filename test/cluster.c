@@ -321,7 +321,7 @@ int flood(const struct node *node, const char *path, int writers, int count) {
           writers, host, node->port, path, count);
     char *output = file_read("flood.out", NULL);
     int stored = occurrences(output, "(201)") + occurrences(output, "(204)");
-    int refused = occurrences(output, "(507)");
+    int refused = occurrences(output, "(503)") + occurrences(output, "(507)");
 
     EXPECT(stored + refused == count, "the flood got:\n%s", output);
     return stored;

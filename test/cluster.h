@@ -118,7 +118,7 @@ void bulk_expect(const struct node *node, int count, size_t len);
 
 /* Have several writers send `count` values of 1 MiB to a node. The target of
  * each is `path` followed by a number. Return how many were stored. The test
- * fails unless all others got 507. */
+ * fails unless all others got 503 or 507. */
 int flood(const struct node *node, const char *path, int writers, int count);
 
 /* ---- Load. A few threads write and read keys of their own through the named

@@ -6,16 +6,14 @@
  * the node runs. These are the names:
  *
  *     failing-sync, failing-write, failing-read   the call fails with EIO
- *     hanging-sync                                the call waits while it is on
+ *     hanging-sync, hanging-read                  the call waits while it is on
  *     hanging-rename   a rename takes effect, and then waits in the same way
  *     slow-sync        a sync takes three seconds
  *     slow-disk        a sync takes as long as a disk of 20 MB/s needs for all
  *                      that the process has written, to whichever file
  *     slow-read        a read takes 10 ms, or goes at 20 MB/s if that is slower
- *     queued-read      a read takes 110 ms, as if behind many writes
  *     second-read      a read of the same place as the previous one returns a
  *                      damaged byte, as if the file had rotted in between
- *     slow-poll        poll() takes 10 microseconds for each descriptor
  *     slow-client      reading a GET or writing a response takes 10 ms
  *     stuck-socket     write() takes everything but a final '$'
  *     no-space         a write fails with ENOSPC, although the disk has space
@@ -46,8 +44,6 @@
 #define SLOW_SECONDS   3
 #define BYTES_PER_US   20
 #define SLOW_READ_US   10000
-#define QUEUED_READ_US 110000
-#define SLOW_POLL_US   10
 #define SLOW_CLIENT_US 10000
 #define DAMAGED_BYTE   36 /* It is in the type of a record with a short key. */
 #define CLOCK_SPEED    30
@@ -144,8 +140,7 @@ ssize_t pread64(int fd, void *data, size_t len, off64_t offset) {
         return failure(EIO);
     if (is_on("slow-read"))
         usleep((useconds_t)MAX(SLOW_READ_US, len / BYTES_PER_US));
-    if (is_on("queued-read"))
-        usleep(QUEUED_READ_US);
+    hang_if("hanging-read");
 
     ssize_t count = REAL(pread64)(fd, data, len, offset);
     if (is_second_read && count > DAMAGED_BYTE && is_on("second-read"))
@@ -212,7 +207,5 @@ time_t time(time_t *result) {
 int poll(struct pollfd *fds, nfds_t count, int timeout_ms) {
     if (timeout_ms > 0 && is_on("fast-clock"))
         timeout_ms = timeout_ms / CLOCK_SPEED;
-    if (is_on("slow-poll"))
-        usleep((useconds_t)count * SLOW_POLL_US);
     return REAL(poll)(fds, count, timeout_ms);
 }
