@@ -542,7 +542,7 @@ TEST_CASE(metrics_have_the_format_of_prometheus) {
     file_write("metrics.log", page, strlen(page));
     assert_int_equal(
         shell("grep -Ev '^(# HELP .*|# TYPE [a-z0-9_]+ (counter|gauge|summary)|"
-              "estoraje_[a-z0-9_]+ [0-9.]+)$' metrics.log"),
+              "estoraje_[a-z0-9_]+([{]version=.*[}])? [0-9.]+)$' metrics.log"),
         1);
 
     /* Each sample has a HELP. A summary has one for its sum and its count. */

@@ -154,7 +154,10 @@ TEST_CASE(node_forwards_every_kind_of_request) {
 /* The values that d fetches for its readers share a link with the records of
  * other partitions, and there are always more of them than the link takes. */
 TEST_CASE(forwarded_reads_do_not_starve_writes) {
-    cluster_start("abcd");
+    cluster_create();
+    a->prefix = b->prefix = c->prefix = d->prefix = PLAIN_SERVER;
+    cluster_add("abcd");
+    load_start("abc", BUSY);
     char *key = key_with_rank(d, "/key", -1);
     put(a, key, repeated('v', 60000));
 
@@ -162,7 +165,6 @@ TEST_CASE(forwarded_reads_do_not_starve_writes) {
                   d->port, key);
     WAIT_UNTIL(strstr(http(d->port, "GET /_metrics", "", NULL).body,
                       "\nestoraje_clients 20") != NULL);
-    load_start("abc", BUSY);
     load_finish();
 }
 
