@@ -44,6 +44,7 @@ TEST_CASE(failover_waits_for_etcd) {
     etcd_kill();
     node_kill(c);
     WAIT_UNTIL(http_status(a->port, "GET /_ready", NULL) == 503);
+    assert_int_not_equal(node_logged(a, "no longer ready"), 0);
     assert_int_equal(status_chains_with(a, c), PARTITIONS);
 
     etcd_start();
