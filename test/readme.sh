@@ -553,7 +553,7 @@ wait $wrk
 stop_load
 run grep '[1-9][0-9]* requests in' wrk.log
 run prints "" grep -e 'Socket errors' -e Non-2xx wrk.log
-run has_alert "alertname!~'Quick.*',alertstate='pending'" 10m
+run has_alert "alertname!~'Quick.*|.*BackupOld',alertstate='pending'" 10m
 run prints "" has_alert "alertname!~'Quick.*',alertstate='firing'" 10m
 
 # Node c has just restarted, so wait until haproxy uses it again, and then freeze
