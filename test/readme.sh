@@ -631,19 +631,19 @@ has_printed 'FAILED.*log is corrupt'
 on a "printf k | $poke"
 run prints 2 enter a 'ls /var/backups/estoraje | wc -l'
 
-# A backup needs 245 MiB here. Each of these directories takes 10 MiB, and two
+# A backup needs 245 MiB here. Each of these directories takes 20 MiB, and two
 # of them are what power cuts have left.
 step "A tight disk for backups"
 on a 'mkdir ~/small && mount -t tmpfs -o size=250m none ~/small && cd ~/small &&
     for old in a-2000010{1,2,3}T000000Z-view1 unfinished.{a,old}; do
-        mkdir $old && fallocate -l 10M $old/00.log
+        mkdir $old && fallocate -l 20M $old/00.log
     done && touch -d "2 days ago" unfinished.old && mkdir unfinished.busy'
 on a '! flock ~/small estoraje-backup ~/small && test -e ~/small/unfinished.a'
 on a '! estoraje-backup ~/small'
 has_printed 'KiB of free space'
 list_small() { enter a 'ls ~/small | grep -oP "^a-2000010\K.|^unfinished.\K.*" | xargs'; }
 run prints "1 2 3 busy" list_small
-on a 'mount --options-mode ignore -o remount,size=270m ~/small'
+on a 'mount --options-mode ignore -o remount,size=290m ~/small'
 on a 'PATH=/run/spy:$PATH estoraje-backup ~/small'
 run prints "2 3 busy" list_small
 run grep estoraje.prom.new synced
