@@ -99,8 +99,10 @@ find . -name '*.md' -exec grep -HoP '(\]\(|src=")\K[^:)"]+(?=[)"])' {} + >links
 while IFS=':#' read -r text path anchor; do
     target=${text%/*}/${path:-${text##*/}}
     [ -e "$target" ] || fail "$text links to $path"
-    [ -z "$anchor" ] || anchors <"$target" | grep -qx "$anchor" ||
-        fail "$text links to $path#$anchor"
+    case $anchor in
+    L[0-9]*) sed -n "${anchor#L}p" "$target" | grep -q . ;;
+    ?*) anchors <"$target" | grep -qx "$anchor" ;;
+    esac || fail "$text links to $path#$anchor"
 done <links
 
 # We join the parts of the server's strings. The last two messages come from
