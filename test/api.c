@@ -547,9 +547,9 @@ TEST_CASE(metrics_have_the_format_of_prometheus) {
 
     /* Each sample has a HELP. A summary has one for its sum and its count. */
     assert_int_equal(
-        shell(
-            "sed -E '/^#/d; s/(_sum|_count)? .*//' metrics.log | uniq >names &&"
-            " grep '^# HELP [^ ]* .' metrics.log | cut -d ' ' -f 3 | diff - "
-            "names"),
+        shell("sed -E '/^#/d; s/(_sum|_count)?[ {].*//' metrics.log |"
+              " uniq >names &&"
+              " grep '^# HELP [^ ]* .' metrics.log | cut -d ' ' -f 3 | diff - "
+              "names"),
         0);
 }
