@@ -180,14 +180,21 @@ int rename(const char *from, const char *to) {
     return result;
 }
 
-/* Switch fast-clock on before the node starts, because the clock jumps. */
+/* We look for fast-clock only once, so switch it on before the node starts. A
+ * node reads the clock so often that looking each time would slow it down. */
+static bool has_fast_clock;
+
+__attribute__((constructor)) static void clock_choose(void) {
+    has_fast_clock = is_on("fast-clock");
+}
+
 int clock_gettime(clockid_t id, struct timespec *now) {
     if (REAL(clock_gettime)(id, now) < 0)
         return -1;
     if (id == CLOCK_REALTIME) {
         if (is_on("future-clock"))
             now->tv_sec += HOUR_SECONDS;
-    } else if (is_on("fast-clock")) {
+    } else if (has_fast_clock) {
         int64_t ns = (int64_t)now->tv_nsec * CLOCK_SPEED;
         now->tv_sec = now->tv_sec * CLOCK_SPEED + ns / SECOND_NS;
         now->tv_nsec = ns % SECOND_NS;
@@ -205,7 +212,7 @@ time_t time(time_t *result) {
 }
 
 int poll(struct pollfd *fds, nfds_t count, int timeout_ms) {
-    if (timeout_ms > 0 && is_on("fast-clock"))
+    if (timeout_ms > 0 && has_fast_clock)
         timeout_ms = timeout_ms / CLOCK_SPEED;
     return REAL(poll)(fds, count, timeout_ms);
 }
