@@ -74,10 +74,11 @@ for program in "$@"; do
     echo "$program 0 passed, 1 failed" >"$results/${program##*/}.summary"
 done
 
-# cluster_memory keeps two cores busy, so the other programs wait until it has ended.
-alone=build/test/cluster_memory
-printf '%s\n' "$@" | grep -x $alone | xargs -r "$0" --one
-printf '%s\n' "$@" | grep -vx $alone | xargs -r -n 1 -P "${JOBS:-7}" "$0" --one
+# These two programs pass values of 16 MiB through clusters. Beside six other
+# programs, a node can need over a second for one value, and would be evicted.
+alone='build/test/cluster_(memory|congestion)'
+printf '%s\n' "$@" | grep -Ex "$alone" | xargs -r -n 1 "$0" --one
+printf '%s\n' "$@" | grep -Evx "$alone" | xargs -r -n 1 -P "${JOBS:-6}" "$0" --one
 
 for program in "$@"; do
     tail -n 1 "$results/${program##*/}.summary"
