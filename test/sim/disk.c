@@ -243,6 +243,10 @@ int sim_fsync(int fd) {
     int64_t max = hiccup(200) ? 2 * SECOND : settings.sync_delay;
     int64_t ready_at = MAX(disk->hung_until, disk->busy_until);
 
+    if (disk->begins_pause && disk->hung_until > now) {
+        disk->begins_pause = false;
+        pause_until = now + PAUSE_MAX;
+    }
     sleep_for(MAX(ready_at - now, 0) + random_time(max / 2));
     flush(disk, descriptor_get(fd)->file);
     sleep_for(random_time(max / 2));

@@ -50,17 +50,18 @@ static void lasting_fault(void) {
     struct machine *other = strstr(name, "link") ? choose_victim() : NULL;
     uint32_t number_before = newest.number;
 
-    pause_until = now + 3 * SECOND;
+    pause_until = now + PAUSE_MAX;
     fault_inject(name, m, other, now + 6 * SECOND);
     m->restart_at = now + 6 * SECOND;
 
-    /* Only a write notices a hung disk, so the view may change late. */
-    if (m->disk.hung_until > now)
-        pause_until += settings.think_time + SECOND;
+    /* Only a sync notices a hung disk, so the pause may begin late. */
+    m->disk.begins_pause = m->disk.hung_until > now;
     sleep_for(4500 * MS);
     uint32_t number = newest.number;
+    int64_t looked_at = now;
     sleep_for(1400 * MS);
-    if (newest.number != number && newest.number > number_before + 1)
+    if (pause_until < looked_at && newest.number != number &&
+        newest.number > number_before + 1)
         fail("the view keeps changing: %s", view_text(&newest));
 }
 
