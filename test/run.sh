@@ -9,6 +9,10 @@
 set -u
 results=build/results
 
+# The tests must pass with the limit on open files that most users have.
+# shellcheck disable=SC3045 # Every sh on Linux has ulimit -Sn.
+ulimit -Sn 1024
+
 # Old sanitizers crash at random under the address space randomization of
 # recent kernels, so turn it off where that is allowed.
 without_aslr() {
