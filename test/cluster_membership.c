@@ -187,6 +187,29 @@ TEST_CASE(nodes_join_and_leave_unnoticed) {
     assert_int_equal(node_logged(b, "a has been decommissioned"), 1);
 }
 
+/* While partitions move, all nodes propose views, and one of them may lose for
+ * many seconds in a row. The head b is due to retire once its chain has four
+ * replicas, but must not keep its writes waiting until it wins. */
+TEST_CASE(head_that_keeps_losing_in_etcd_takes_writes) {
+    cluster_create();
+    b->can_have_faults = true;
+    cluster_add("abcd");
+    char *key = key_with_rank(b, "/key", 0);
+    load_start("acd", SEAMLESS);
+
+    node_fault(b, "lost-race", true);
+    assert_int_equal(decommission(a, "b"), 202);
+    WAIT_UNTIL(occurrences(replicas_of(b, key), ":") == REPLICAS + 1);
+    put(a, key, "forwarded");
+    put(b, key, "direct");
+    assert_int_equal(rank_of(b, key), 0);
+
+    node_fault(b, "lost-race", false);
+    assert_int_equal(node_wait(b), 0);
+    expect_read(a, key, "direct");
+    load_finish();
+}
+
 TEST_CASE(dead_node_is_decommissioned) {
     cluster_start("abcd");
     load_start("bcd", FAILOVER);

@@ -16,6 +16,7 @@
  *                      damaged byte, as if the file had rotted in between
  *     slow-client      reading a GET or writing a response takes 10 ms
  *     stuck-socket     write() takes everything but a final '$'
+ *     lost-race        etcd rejects each proposal, as if a peer had been faster
  *     no-space         a write fails with ENOSPC, although the disk has space
  *     fast-clock       the monotonic clock runs 30 times as fast
  *     future-clock     the time of day is an hour later
@@ -45,7 +46,8 @@
 #define BYTES_PER_US   20
 #define SLOW_READ_US   10000
 #define SLOW_CLIENT_US 10000
-#define DAMAGED_BYTE   36 /* It is in the type of a record with a short key. */
+#define DAMAGED_BYTE   36  /* It is in the type of a record with a short key. */
+#define TARGET_WITHIN  200 /* A proposal names its target in so many bytes. */
 #define CLOCK_SPEED    30
 #define HOUR_SECONDS   3600
 #define SECOND_NS      1000000000
@@ -164,10 +166,21 @@ ssize_t read(int fd, void *data, size_t len) {
     return count;
 }
 
+/* Let lost-race edit a proposal in the node's buffer. With target 0, etcd
+ * compares the key's version with 0, which fails because the key exists. */
+static void spoil_proposal(const void *data, size_t len) {
+    static const char target[] = "\"target\":";
+    char *found = memmem(data, MIN(len, TARGET_WITHIN), target, strlen(target));
+
+    if (found != NULL && is_on("lost-race"))
+        found[strlen(target)] = '0';
+}
+
 ssize_t write(int fd, const void *data, size_t len) {
     bool has_mark = len > 0 && ((const char *)data)[len - 1] == '$';
 
     delay_if(data, len, "HTTP/");
+    spoil_proposal(data, len);
     if (!has_mark || !is_on("stuck-socket"))
         return REAL(write)(fd, data, len);
     return len > 1 ? REAL(write)(fd, data, len - 1) : failure(EAGAIN);
