@@ -84,6 +84,11 @@ alone='build/test/cluster_(memory|congestion)'
 printf '%s\n' "$@" | grep -Ex "$alone" | xargs -r -n 1 "$0" --one
 printf '%s\n' "$@" | grep -Evx "$alone" | xargs -r -n 1 -P "${JOBS:-6}" "$0" --one
 
+# The nodes' logs are long, so repeat each failure where it is easy to find.
+for program in "$@"; do
+    grep -E '^(ERROR:|\[  (ERROR |FAILED)  \])' "$results/${program##*/}.summary"
+done
+
 for program in "$@"; do
     tail -n 1 "$results/${program##*/}.summary"
 done | awk '
