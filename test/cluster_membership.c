@@ -210,6 +210,29 @@ TEST_CASE(head_that_keeps_losing_in_etcd_takes_writes) {
     load_finish();
 }
 
+/* A head that is stopping has only seconds to leave its chains. It must not
+ * start more writes, because it would have to wait for them. */
+TEST_CASE(stopping_head_leaves_its_writes_to_the_next_head) {
+    enum { LOSING_MS = 500 };
+
+    cluster_create();
+    b->can_have_faults = true;
+    cluster_add("abc");
+    char *key = key_with_rank(b, "/key", 0);
+
+    /* A listing waits until all epochs are active, so that b can hand over. */
+    http_expect(b->port, "GET /?list", "", NULL, 200);
+    node_fault(b, "lost-race", true);
+    kill(b->pid, SIGTERM);
+    WAIT_UNTIL(node_logged(b, "stopping") > 0);
+    FILE *writer = http_start(a->port, text("PUT %s", key), "", "value");
+    assert_false(http_has_input(writer, LOSING_MS));
+
+    node_fault(b, "lost-race", false);
+    assert_int_equal(request_end(writer).status, 201);
+    assert_int_equal(node_wait(b), 0);
+}
+
 TEST_CASE(dead_node_is_decommissioned) {
     cluster_start("abcd");
     load_start("bcd", FAILOVER);
