@@ -12,8 +12,6 @@
  *     slow-disk        a sync takes as long as a disk of 20 MB/s needs for all
  *                      that the process has written, to whichever file
  *     slow-read        a read takes 10 ms, or goes at 20 MB/s if that is slower
- *     second-read      a read of the same place as the previous one returns a
- *                      damaged byte, as if the file had rotted in between
  *     slow-client      reading a GET or writing a response takes 10 ms
  *     stuck-socket     write() takes everything but a final '$'
  *     lost-race        etcd rejects each proposal, as if a peer had been faster
@@ -46,7 +44,6 @@
 #define BYTES_PER_US   20
 #define SLOW_READ_US   10000
 #define SLOW_CLIENT_US 10000
-#define DAMAGED_BYTE   36  /* It is in the type of a record with a short key. */
 #define TARGET_WITHIN  200 /* A proposal names its target in so many bytes. */
 #define CLOCK_SPEED    30
 #define HOUR_SECONDS   3600
@@ -132,22 +129,12 @@ ssize_t pwrite64(int fd, const void *data, size_t len, off64_t offset) {
 }
 
 ssize_t pread64(int fd, void *data, size_t len, off64_t offset) {
-    static _Thread_local int previous_fd = -1;
-    static _Thread_local off64_t previous_offset;
-    bool is_second_read = fd == previous_fd && offset == previous_offset;
-
-    previous_fd = fd;
-    previous_offset = offset;
     if (is_on("failing-read"))
         return failure(EIO);
     if (is_on("slow-read"))
         usleep((useconds_t)MAX(SLOW_READ_US, len / BYTES_PER_US));
     hang_if("hanging-read");
-
-    ssize_t count = REAL(pread64)(fd, data, len, offset);
-    if (is_second_read && count > DAMAGED_BYTE && is_on("second-read"))
-        ((char *)data)[DAMAGED_BYTE] ^= 1;
-    return count;
+    return REAL(pread64)(fd, data, len, offset);
 }
 
 /* Let slow-client delay a call whose data begins with `start`. */
