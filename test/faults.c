@@ -12,6 +12,7 @@
  *     slow-disk        a sync takes as long as a disk of 20 MB/s needs for all
  *                      that the process has written, to whichever file
  *     slow-read        a read takes 10 ms, or goes at 20 MB/s if that is slower
+ *     traced-reads     reads and advice are noted in the file $FAULTS.trace
  *     slow-client      reading a GET or writing a response takes 10 ms
  *     stuck-socket     write() takes everything but a final '$'
  *     lost-race        etcd rejects each proposal, as if a peer had been faster
@@ -24,6 +25,7 @@
 #define _GNU_SOURCE    /* For RTLD_NEXT. */
 #undef _FORTIFY_SOURCE /* It would define functions in the headers. */
 
+#include <assert.h>
 #include <dlfcn.h>
 #include <errno.h>
 #include <fcntl.h>
@@ -45,6 +47,9 @@
 #define SLOW_READ_US   10000
 #define SLOW_CLIENT_US 10000
 #define TARGET_WITHIN  200 /* A proposal names its target in so many bytes. */
+#define PAGE_BYTES     4096
+#define TRACED_PAGES   4096
+#define TRACED_FDS     256
 #define CLOCK_SPEED    30
 #define HOUR_SECONDS   3600
 #define SECOND_NS      1000000000
@@ -117,7 +122,45 @@ int fdatasync(int fd) {
     return fsync(fd);
 }
 
-/* A program that asks for 64-bit offsets calls these two under these names. */
+/* The pages that the node has asked the kernel to prefetch, by descriptor. */
+static bool is_advised[TRACED_FDS][TRACED_PAGES];
+
+/* Append a letter to the trace. cluster_reads.c explains the letters. */
+static void trace_add(const char *letter) {
+    char path[PATH_MAX];
+
+    snprintf(path, sizeof path, "%s.trace", getenv("FAULTS"));
+    FILE *trace = fopen(path, "a");
+    fputs(letter, trace);
+    fclose(trace);
+}
+
+/* Trace a call that is about some bytes of a file. */
+static void trace_call(bool is_advice, int fd, off64_t offset, off64_t len) {
+    bool is_hit = true;
+
+    if (!is_on("traced-reads"))
+        return;
+    for (off64_t i = offset / PAGE_BYTES; i * PAGE_BYTES < offset + len; i++) {
+        assert(fd < TRACED_FDS && i < TRACED_PAGES);
+        if (is_advice)
+            is_advised[fd][i] = true;
+        if (!is_advised[fd][i])
+            is_hit = false;
+    }
+    if (is_advice)
+        trace_add("a");
+    else
+        trace_add(is_hit ? "h" : "m");
+}
+
+/* A program that asks for 64-bit offsets calls these three by these names. */
+int posix_fadvise64(int fd, off64_t offset, off64_t len, int advice) {
+    if (advice == POSIX_FADV_WILLNEED)
+        trace_call(true, fd, offset, len);
+    return REAL(posix_fadvise64)(fd, offset, len, advice);
+}
+
 ssize_t pwrite64(int fd, const void *data, size_t len, off64_t offset) {
     if (is_on("failing-write"))
         return failure(EIO);
@@ -134,6 +177,7 @@ ssize_t pread64(int fd, void *data, size_t len, off64_t offset) {
     if (is_on("slow-read"))
         usleep((useconds_t)MAX(SLOW_READ_US, len / BYTES_PER_US));
     hang_if("hanging-read");
+    trace_call(false, fd, offset, (off64_t)len);
     return REAL(pread64)(fd, data, len, offset);
 }
 
