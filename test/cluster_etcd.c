@@ -150,6 +150,21 @@ TEST_CASE(nodes_that_restart_on_an_emptied_etcd_wait) {
     bulk_expect(b, 100, 100);
 }
 
+/* etcdctl prints a newline after the value. The nodes expect the view without
+ * it, so none of their proposals could succeed, and c would never be evicted. */
+TEST_CASE(view_with_an_extra_byte_counts_as_lost) {
+    cluster_start("abc");
+    etcdctl("get --print-value-only estoraje/view");
+    MUST("mv etcdctl.out saved");
+    etcdctl("put estoraje/view <saved");
+    WAIT_UNTIL(node_logged(a, ADVICE) > 0);
+    assert_true(status_has(a, "\"etcd\":false"));
+
+    node_kill(c);
+    etcdctl(CURE);
+    WAIT_UNTIL(status_chains_with(a, c) == 0);
+}
+
 /* ---- What -etcd names */
 
 TEST_CASE(key_in_the_url_names_the_cluster) {
