@@ -14,6 +14,7 @@
  *     slow-read        a read takes 10 ms, or goes at 20 MB/s if that is slower
  *     traced-reads     reads and advice are noted in the file $FAULTS.trace
  *     slow-client      reading a GET or writing a response takes 10 ms
+ *     late-input       input always arrives just after poll()
  *     stuck-socket     write() takes everything but a final '$'
  *     lost-race        etcd rejects each proposal, as if a peer had been faster
  *     no-space         a write fails with ENOSPC, although the disk has space
@@ -258,5 +259,10 @@ time_t time(time_t *result) {
 int poll(struct pollfd *fds, nfds_t count, int timeout_ms) {
     if (timeout_ms > 0 && has_fast_clock)
         timeout_ms = timeout_ms / CLOCK_SPEED;
-    return REAL(poll)(fds, count, timeout_ms);
+    int result = REAL(poll)(fds, count, timeout_ms);
+
+    if (is_on("late-input"))
+        for (nfds_t i = 0; i < count; i++)
+            fds[i].revents &= ~POLLIN;
+    return result;
 }
