@@ -6,6 +6,7 @@
  * the node runs. These are the names:
  *
  *     failing-sync, failing-write, failing-read   the call fails with EIO
+ *     no-directory-sync                           fsync() fails with EINVAL
  *     hanging-sync, hanging-read                  the call waits while it is on
  *     hanging-rename   a rename takes effect, and then waits in the same way
  *     slow-sync        a sync takes three seconds
@@ -40,6 +41,7 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/param.h>
+#include <sys/stat.h>
 #include <time.h>
 #include <unistd.h>
 
@@ -108,11 +110,16 @@ static void slow_disk_flush(void) {
 }
 
 int fsync(int fd) {
+    struct stat info;
+
     /* The real disk is left out, because other tests may keep it busy. */
     if (is_on("slow-disk")) {
         slow_disk_flush();
         return 0;
     }
+    if (is_on("no-directory-sync") && fstat(fd, &info) == 0 &&
+        S_ISDIR(info.st_mode))
+        return failure(EINVAL);
     if (is_on("slow-sync"))
         sleep(SLOW_SECONDS);
     hang_if("hanging-sync");
