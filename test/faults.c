@@ -10,6 +10,7 @@
  *     hanging-sync, hanging-read                  the call waits while it is on
  *     hanging-rename   a rename takes effect, and then waits in the same way
  *     slow-sync        a sync takes three seconds
+ *     steady-sync      a sync takes 130 ms, however much has been written
  *     slow-disk        a sync takes as long as a disk of 20 MB/s needs for all
  *                      that the process has written, to whichever file
  *     slow-read        a read takes 10 ms, or goes at 20 MB/s if that is slower
@@ -46,6 +47,7 @@
 #include <unistd.h>
 
 #define SLOW_SECONDS   3
+#define STEADY_SYNC_US 130000
 #define BYTES_PER_US   20
 #define SLOW_READ_US   10000
 #define SLOW_CLIENT_US 10000
@@ -112,11 +114,13 @@ static void slow_disk_flush(void) {
 int fsync(int fd) {
     struct stat info;
 
-    /* The real disk is left out, because other tests may keep it busy. */
+    /* These two leave the real disk out, because other tests may load it. */
     if (is_on("slow-disk")) {
         slow_disk_flush();
         return 0;
     }
+    if (is_on("steady-sync"))
+        return usleep(STEADY_SYNC_US);
     if (is_on("no-directory-sync") && fstat(fd, &info) == 0 &&
         S_ISDIR(info.st_mode))
         return failure(EINVAL);
