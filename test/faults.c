@@ -20,6 +20,7 @@
  *     stuck-socket     write() takes everything but a final '$'
  *     lost-race        etcd rejects each proposal, as if a peer had been faster
  *     no-space         a write fails with ENOSPC, although the disk has space
+ *     draft-quota      the same, but only beyond 8 MiB of a file named *.copy
  *     fast-clock       the monotonic clock runs 30 times as fast
  *     future-clock     the time of day is an hour later
  *
@@ -46,18 +47,19 @@
 #include <time.h>
 #include <unistd.h>
 
-#define SLOW_SECONDS   3
-#define STEADY_SYNC_US 130000
-#define BYTES_PER_US   20
-#define SLOW_READ_US   10000
-#define SLOW_CLIENT_US 10000
-#define TARGET_WITHIN  200 /* A proposal names its target in so many bytes. */
-#define PAGE_BYTES     4096
-#define TRACED_PAGES   4096
-#define TRACED_FDS     256
-#define CLOCK_SPEED    30
-#define HOUR_SECONDS   3600
-#define SECOND_NS      1000000000
+#define SLOW_SECONDS      3
+#define STEADY_SYNC_US    130000
+#define BYTES_PER_US      20
+#define SLOW_READ_US      10000
+#define SLOW_CLIENT_US    10000
+#define TARGET_WITHIN     200 /* A proposal names its target in so many bytes. */
+#define DRAFT_QUOTA_BYTES (8 << 20)
+#define PAGE_BYTES        4096
+#define TRACED_PAGES      4096
+#define TRACED_FDS        256
+#define CLOCK_SPEED       30
+#define HOUR_SECONDS      3600
+#define SECOND_NS         1000000000
 
 /* Call the function of libc that `name` replaces. */
 #define REAL(name) (__extension__(__typeof__(name) *) dlsym(RTLD_NEXT, #name))
@@ -134,6 +136,14 @@ int fdatasync(int fd) {
     return fsync(fd);
 }
 
+static bool is_draft(int fd) {
+    char link[32];
+    char path[PATH_MAX] = "";
+
+    snprintf(link, sizeof link, "/proc/self/fd/%d", fd);
+    return readlink(link, path, sizeof path - 1) > 0 && strstr(path, ".copy");
+}
+
 /* The pages that the node has asked the kernel to prefetch, by descriptor. */
 static bool is_advised[TRACED_FDS][TRACED_PAGES];
 
@@ -177,6 +187,8 @@ ssize_t pwrite64(int fd, const void *data, size_t len, off64_t offset) {
     if (is_on("failing-write"))
         return failure(EIO);
     if (is_on("no-space"))
+        return failure(ENOSPC);
+    if (is_on("draft-quota") && offset > DRAFT_QUOTA_BYTES && is_draft(fd))
         return failure(ENOSPC);
     if (is_on("slow-disk"))
         unsynced_bytes += (int64_t)len;
