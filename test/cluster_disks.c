@@ -58,26 +58,92 @@ TEST_CASE(node_with_a_disk_error_exits) {
     load_finish();
 }
 
-TEST_CASE(node_with_a_corrupt_record_exits_and_is_refilled) {
+/* ---- A corrupt log */
+
+/* Return the path of the node's log that has a value, without ".log". */
+static char *log_with(const struct node *node, const char *value) {
+    MUST("log=$(grep -l %s %s/*.log) && printf %%s ${log%%.log} >found", value,
+         node->name);
+    return file_read("found", NULL);
+}
+
+static void value_damage(const char *log, const char *value) {
+    MUST("offset=$(grep -abo %s %s.log | cut -d : -f 1);"
+         " printf X | dd of=%s.log bs=1 seek=$offset conv=notrunc 2>dd.log",
+         value, log, log);
+}
+
+static void expect_exit(struct node *node, const char *reason) {
+    assert_int_equal(node_wait(node), 1);
+    assert_int_equal(node_logged(node, reason), 1);
+}
+
+TEST_CASE(corrupt_log_heals_once_its_node_is_evicted) {
     cluster_start("abc");
     put(a, "/key", "precious");
-    MUST("printf %%s $(grep -l precious c/*.log) >found");
-    char *log = file_read("found", NULL);
+    char *log = log_with(c, "precious");
 
     load_start("ab", FAILOVER);
-    MUST("offset=$(grep -abo precious %s | cut -d : -f 1);"
-         " printf P | dd of=%s bs=1 seek=$offset conv=notrunc 2>dd.log",
-         log, log);
+    value_damage(log, "precious");
     assert_int_equal(http_status(c->port, "GET /key", NULL), 0);
-    assert_int_equal(node_wait(c), 1);
-    assert_int_equal(node_logged(c, text("%s is corrupt", log)), 1);
-    assert_int_equal(node_logged(c, "move it away"), 1);
-    load_progress();
+    expect_exit(c, text("%s.log is corrupt", log));
+    MUST("cp %s.log damaged", log);
+    WAIT_UNTIL(status_chains_with(a, c) == 0);
 
-    assert_int_equal(unlink(log), 0);
     cluster_add("c");
     expect_read(c, "/key", "precious");
+    assert_int_equal(node_logged(c, "is set aside"), 1);
+    assert_true(node_metric(c, "corrupt_logs") == 1);
     load_finish();
+
+    /* A second failure must not overwrite the first file. */
+    node_stop(c);
+    value_damage(log, "precious");
+    node_spawn(c);
+    expect_exit(c, "exists already");
+    MUST("cmp damaged %s.corrupt && rm %s.corrupt", log, log);
+    cluster_add("c");
+    expect_read(c, "/key", "precious");
+    MUST("rm %s.corrupt", log);
+    assert_true(node_metric(c, "corrupt_logs") == 0);
+}
+
+/* The bytes are in the checksum, format, cluster, partition and synced size. */
+TEST_CASE(damage_to_any_field_of_a_header_heals) {
+    cluster_start("abc");
+    bulk_put(a, 100, 100);
+    node_stop(c);
+    for (int i = 0; i < 5; i++) {
+        size_t len;
+        char *path = text("c/%02d.log", i);
+        char *bytes = file_read(path, &len);
+
+        bytes[(int[]){0, 4, 8, 16, 24}[i]] ^= 1;
+        file_write(path, bytes, len);
+    }
+    cluster_add("c");
+    assert_int_equal(node_logged(c, "is corrupt at offset 0,"), 5);
+    bulk_expect(c, 100, 100);
+}
+
+/* If a set its log aside, the backup on b would be the best log of the chain. */
+TEST_CASE(chain_with_a_corrupt_log_and_a_backup_serves_nothing) {
+    cluster_start("ab");
+    put(a, "/key", "old-value");
+    MUST("cp -R b backup");
+    put(a, "/key", "new-value");
+    etcd_kill();
+    node_stop(a);
+    node_stop(b);
+    etcd_start();
+
+    char *log = log_with(a, "new-value");
+    value_damage(log, "new-value");
+    MUST("rm -r b && mv backup b");
+    cluster_spawn("ab");
+    expect_exit(a, "move it away");
+    MUST("test ! -e %s.corrupt", log);
+    http_expect(b->port, "GET /key", "", NULL, 503);
 }
 
 /* ---- A full disk */

@@ -159,6 +159,10 @@ int sim_rename(const char *from, const char *to) {
     if (sim_unlink(from) < 0)
         return -1;
     entry_set(entry_named(&this_machine->disk, to), file);
+    if (strstr(to, ".corrupt") != NULL) {
+        count("server", "logs set aside");
+        trace("  %c renames %s to %s", this_machine->name, from, to);
+    }
     if (strstr(to, ".log") != NULL) {
         count("server", "logs compacted or copied");
         trace("  %c renames %s to %s", this_machine->name, from, to);
@@ -334,8 +338,11 @@ bool disk_is_corrupt(const struct disk *disk, int partition) {
            (e->durable != NULL && e->durable->corrupt_end != 0);
 }
 
-void disk_remove_log(struct disk *disk, int partition) {
-    struct entry *e = entry_of_log(disk, partition);
+void disk_remove(struct disk *disk, int partition, const char *suffix) {
+    char name[16];
+
+    sprintf(name, "%02d.%s", partition, suffix);
+    struct entry *e = entry_named(disk, name);
     e->cached = e->durable = NULL;
 }
 
