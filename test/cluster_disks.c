@@ -126,7 +126,7 @@ TEST_CASE(damage_to_any_field_of_a_header_heals) {
     bulk_expect(c, 100, 100);
 }
 
-/* If a set its log aside, the backup on b would be the best log of the chain. */
+/* If node a set its log aside, the backup on b would be the best log left. */
 TEST_CASE(chain_with_a_corrupt_log_and_a_backup_serves_nothing) {
     cluster_start("ab");
     put(a, "/key", "old-value");

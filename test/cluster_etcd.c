@@ -151,7 +151,8 @@ TEST_CASE(nodes_that_restart_on_an_emptied_etcd_wait) {
 }
 
 /* etcdctl prints a newline after the value. The nodes expect the view without
- * it, so none of their proposals could succeed, and c would never be evicted. */
+ * it, so none of their proposals could succeed, and c would never be
+ * evicted. */
 TEST_CASE(view_with_an_extra_byte_counts_as_lost) {
     cluster_start("abc");
     etcdctl("get --print-value-only estoraje/view");

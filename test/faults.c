@@ -52,7 +52,7 @@
 #define BYTES_PER_US      20
 #define SLOW_READ_US      10000
 #define SLOW_CLIENT_US    10000
-#define TARGET_WITHIN     200 /* A proposal names its target in so many bytes. */
+#define TARGET_WITHIN     200 /* A proposal has its target in so many bytes. */
 #define DRAFT_QUOTA_BYTES (8 << 20)
 #define PAGE_BYTES        4096
 #define TRACED_PAGES      4096
