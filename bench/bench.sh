@@ -59,9 +59,6 @@ print_rows() {
 
 case_requests() {
     print_heading
-    launch server0 build/baseline "$dir"
-    await_servers 0 0 /
-    print_rows 'baseline, which never syncs'
     for nodes in '1 node' '3 nodes'; do
         for sync in second always; do
             stop_all
