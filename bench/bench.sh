@@ -34,9 +34,16 @@ cd "$(dirname "$0")/.."
 ALL='requests durable idle growth catchup compaction listing expiry restart'
 : "${CASES:=$ALL}" "${URL:=}" "${ESTORAJE:=./estoraje}" "${DURATION:=1}"
 : "${MANY_KEYS:=1000000}" "${DISK_MIB:=640}" "${FLOOD_KIB:=1024}"
+: "${PORT:=21000}"
 export DISK_RATE="${DISK_RATE:-60}" DISK_FLUSH_MS="${DISK_FLUSH_MS:-2}"
+dir=
 . bench/tools.sh
 . bench/disk.sh
+
+use_small_values() {
+    keys=10000
+    value_bytes=1024
+}
 
 # ---- The first table.
 
@@ -75,7 +82,7 @@ case_requests() {
     echo
 }
 
-case_url() {
+measure_url() {
     urls=$(echo "$URL" | sed -E 's,/( |$),\1,g')
     first=${urls%% *}
     http "$first/_ready" >/dev/null || fail "$first is not ready"
@@ -248,16 +255,41 @@ case_restart() {
     check
 }
 
-# ---- Run the cases.
+# ---- Check the settings, and run the cases.
 
-[ -z "$URL" ] || CASES=url
+for setting in "DURATION=$DURATION" "MANY_KEYS=$MANY_KEYS" "PORT=$PORT"; do
+    expr "$setting" : '[A-Z_]*=[1-9][0-9]*$' >/dev/null ||
+        fail "$setting is not a positive whole number"
+done
+TIMEOUT=600 # We give up on a step after so many seconds.
+
+files=1024
+for case_name in $CASES; do
+    command -v "case_$case_name" >/dev/null ||
+        fail "there is no case $case_name; choose from: $ALL disk"
+    [ "$case_name" != idle ] || files=2048
+done
+# shellcheck disable=SC3045 # Every sh on Linux has ulimit -n.
+ulimit -n $files 2>/dev/null ||
+    fail "the limit on open files is $(ulimit -Hn); raise it to $files"
+[ -n "$URL" ] || check_ports
+
+# The files are in build/ because /tmp may be in memory, where a sync is free.
+mkdir -p build
+dir=$(mktemp -d build/bench.XXXXXX)
+trap clean_up EXIT
+trap 'exit 1' HUP INT PIPE TERM
+
 echo "$(nproc) CPUs ($(grep -Po -m 1 'model name\s*: \K.*' /proc/cpuinfo))," \
     "$(awk '/^MemTotal/ { printf "%.0f", $2 / 2^20 }' /proc/meminfo) GiB," \
     "$(uname -srm), $(df --output=fstype "$dir" | tail -n 1)"
+if [ -n "$URL" ]; then
+    use_small_values
+    measure_url
+    exit
+fi
 for case_name in $CASES; do
-    command -v "case_$case_name" >/dev/null || fail "the cases are: $ALL disk"
-    keys=10000
-    value_bytes=1024
+    use_small_values
     "case_$case_name"
     stop_all
 done

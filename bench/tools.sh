@@ -1,20 +1,18 @@
 # shellcheck shell=sh disable=SC2034,SC2154 # bench.sh shares our variables.
 # The tools with which bench.sh starts servers, runs wrk and measures.
 #
-# Server N listens on port 21000+N, and on 21100+N for its peers. Each running
+# Server N listens on PORT+N, and on PORT+100+N for its peers. Each running
 # process has a file NAME.pid in $dir, so that stop_all can always find it.
-
-TIMEOUT=600 # We give up on a step after so many seconds.
 
 # fail MESSAGE: The signal ends the script even if we are in a subshell.
 fail() {
     echo "bench: $1" >&2
-    kill $$
+    [ -z "$dir" ] || kill $$
     exit 1
 }
 
 calculate() { awk "BEGIN { printf \"%.3f\n\", ($1) }"; }
-url() { echo "http://127.0.0.1:$((21000 + $1))"; }
+url() { echo "http://127.0.0.1:$((PORT + $1))"; }
 http() { curl -q --silent --fail --noproxy '*' --max-time $TIMEOUT "$@"; }
 metric() { http "$(url 1)/_metrics" | grep -Po "^estoraje_$1 \K.*"; }
 metric_is() { test "$(metric "$1" || fail "node 1 reports no $1")" "$2" "$3"; }
@@ -66,7 +64,26 @@ stop_all() {
     rm -rf "$dir"/*.pid "$dir"/server*
 }
 
+# A second Ctrl-C must not interrupt this.
+clean_up() {
+    trap '' HUP INT PIPE TERM
+    stop_all
+    rm -r "$dir"
+    trap - HUP INT PIPE TERM
+}
+
 # ---- Servers.
+
+# The kernel lists ports in hexadecimal, and the state 0A means "listening".
+check_ports() {
+    [ "$PORT" -le 65335 ] || fail "PORT=$PORT is too high; the limit is 65335"
+    taken=$(grep -hPos ':\K\w{4}(?= \S+ 0A )' /proc/net/tcp*) || true
+    for hex in $taken; do
+        if [ $((0x$hex > PORT && 0x$hex < PORT + 200)) = 1 ]; then
+            fail "port $((0x$hex)) is in use; set PORT to move our 200 ports"
+        fi
+    done
+}
 
 # await_servers FIRST LAST PATH: Wait for these, and make them the $urls.
 await_servers() {
@@ -92,10 +109,9 @@ start_etcd() {
 }
 
 launch_node() {
-    ! http "$(url "$1")" >/dev/null || fail "another server is at $(url "$1")"
     # shellcheck disable=SC2086 # $flags is a list.
     launch "server$1" "$ESTORAJE" -name "node$1" -dataPath "$dir/server$1" \
-        -port $((21000 + $1)) -peerPort $((21100 + $1)) $flags
+        -port $((PORT + $1)) -peerPort $((PORT + 100 + $1)) $flags
 }
 
 # grow FIRST LAST: Start these nodes, and wait until no partition moves.
@@ -165,11 +181,3 @@ run() {
 # three_times COMMAND... keeps its output, of which `median COLUMN` picks one.
 three_times() { for _ in 1 2 3; do "$@"; done >"$dir/runs"; }
 median() { cut -d ' ' -f "$1" "$dir/runs" | sort -g | sed -n 2p; }
-
-# The files are in build/ because /tmp may be in memory, where a sync is free.
-dir=$(mktemp -d build/bench.XXXXXX)
-clean_up() { stop_all && rm -r "$dir"; }
-trap clean_up EXIT
-trap 'exit 1' HUP INT PIPE TERM
-# shellcheck disable=SC3045 # Every sh on Linux has ulimit -n.
-ulimit -n 4096
