@@ -1,38 +1,29 @@
 #!/bin/sh
-# Measure estoraje with wrk, and print two tables. The first shows what a
-# request costs. The second shows how the store copes with other work.
+# Measure estoraje with wrk. README.md explains the three tables.
 #
 # Usage: make bench [SETTING=VALUE...]
 #
-#   CASES      the functions case_* below to run, as in CASES='requests idle'
+#   CASES      the table: requests (the default), work or disk. Any function
+#              case_* can also run alone, as in CASES='idle restart'.
 #   URL        http://HOST:PORT of a running cluster, or several with spaces
 #              between them. The script writes and then deletes keys bench-*.
 #   ESTORAJE   the executable to measure
 #   DURATION   the seconds per run; longer runs give steadier figures
-#   MANY_KEYS  the keys of the large cases; ten million add minutes to each
+#   MANY_KEYS  the keys of the large cases in the second table
+#   PORT       the first of the 200 ports that the servers may use
 #
-# The script needs Linux, ports 21000 to 21199, 2 GB of disk and about three
-# minutes. wrk shares the CPUs with the servers, so the CPU time per request,
-# summed over all servers, says more than the rate. wrk's percentiles include
-# the requests that a client would have sent while it was kept waiting.
-#
-# `make bench CASES=disk` prints a third table instead, which disk.sh explains.
-# It measures joining, compaction, a restart and a flood of writes on slow disks.
-# That needs root, 5 GB of disk and about five minutes. Its parts are the cases
-# disk_join, disk_compaction, disk_restart and disk_flood.
+# These settings are for CASES=disk, whose parts are in disk.sh.
 #
 #   DISK_RATE      the MB/s of each disk, for reads and writes together
 #   DISK_FLUSH_MS  the time that a disk takes for a flush
 #   DISK_MIB       the live data; at least 128
 #   FLOOD_KIB      the size of the values in the flood
-#
-# `make soak` is the long run with checked clients. soak.sh describes it.
 set -eu
 export LC_ALL=C
 cd "$(dirname "$0")/.."
 
-ALL='requests durable idle growth catchup compaction listing expiry restart'
-: "${CASES:=$ALL}" "${URL:=}" "${ESTORAJE:=./estoraje}" "${DURATION:=1}"
+WORK='durable idle growth catchup compaction listing expiry restart'
+: "${CASES:=requests}" "${URL:=}" "${ESTORAJE:=./estoraje}" "${DURATION:=2}"
 : "${MANY_KEYS:=1000000}" "${DISK_MIB:=640}" "${FLOOD_KIB:=1024}"
 : "${PORT:=21000}"
 export DISK_RATE="${DISK_RATE:-60}" DISK_FLUSH_MS="${DISK_FLUSH_MS:-2}"
@@ -45,41 +36,147 @@ use_small_values() {
     value_bytes=1024
 }
 
-# ---- The first table.
+# ---- The first table: what a request costs.
+#
+# A machine's speed drifts, so five runs in a row could all be lucky. Each round
+# therefore starts every store afresh, and runs each workload on it once.
 
-print_heading() {
-    printf '%s\n%-36s %10s %7s %7s %8s\n' \
-        '64 connections, 1 KiB values, medians of three runs' \
-        '' requests/s 'p50 ms' 'p99 ms' 'CPU us'
+ROUNDS=5
+COLD_COPIES=90000 # The keys of the cold GETs, times the number of nodes.
+PAGE_BYTES=4096
+
+# record WORKLOAD: Keep the figures of the last run for the table.
+record() { echo "$1|$store|$rate|$p99|$cpu" >>"$dir/results"; }
+
+# measure_get_and_put SIZE [MODE_PREFIX]
+measure_get_and_put() {
+    fill "${2-}fill"
+    for method in GET PUT; do
+        run "${2-}$method" 64
+        record "$method, $1"
+    done
 }
 
-# print_rows LABEL [MODE_PREFIX]
-print_rows() {
-    for method in GET PUT; do
-        three_times run "${2-}$method" 64
-        cpu=$(printf %.1f "$(median 4)")
-        [ -z "$URL" ] || cpu=-
-        printf '%-32s %s %10.0f %7.2f %7.2f %8s\n' "$1" $method \
-            "$(median 1)" "$(median 2)" "$(median 3)" "$cpu"
+# A fast disk would bring all keys back into the cache within the run, so we
+# drop them again and again. A cold GET reads at least a page from the disk.
+measure_cold_get() {
+    drop_logs
+    read_before=$(bytes_read)
+    run GET 64 keep_logs_cold
+    per_request=$((($(bytes_read) - read_before) / requests))
+    [ $per_request -ge $PAGE_BYTES ] || rate=cached
+    record 'GET, 1 KiB, cold cache'
+}
+
+keep_logs_cold() {
+    while [ -d "/proc/$(cat "$dir/wrk.pid")" ]; do
+        drop_logs
+        sleep 0.05
+    done
+}
+
+# measure_delete [MODE_PREFIX]: Each request deletes another key. If the keys
+# run out, load.lua reports no requests, and we try again with twice as many.
+measure_delete() {
+    run "${1-}DELETE" 64
+    while [ "$requests" = 0 ]; do
+        keys=$((2 * keys))
+        fill "${1-}fill"
+        run "${1-}DELETE" 64
+    done
+    record 'DELETE, 1 KiB'
+}
+
+# begin_store NAME
+begin_store() {
+    store=$1
+    echo "Round $round of $ROUNDS: $store" >&2
+    stop_all
+    use_small_values
+}
+
+# measure_estoraje 'N nodes' SYNC
+# The cold GETs and the DELETEs share their keys. A DELETE is seldom twice as
+# fast as a PUT, so the PUTs tell us how many keys will last for a run.
+measure_estoraje() {
+    begin_store "estoraje, $1, -sync $2"
+    nodes=${1% *}
+    start_estoraje "$nodes" "$2"
+    measure_get_and_put '1 KiB'
+    put_requests=$requests
+    [ "$round" != 1 ] || check
+    if [ "$2" = always ]; then
+        keys=$((COLD_COPIES / nodes))
+        [ $keys -ge $((2 * put_requests)) ] || keys=$((2 * put_requests))
+        fill fill
+        measure_cold_get
+        measure_delete
+        keys=64
+        value_bytes=$MIB
+        measure_get_and_put '1 MiB'
+    fi
+
+    # A shorter chain would have been faster, without any error for a client.
+    [ "$(count_removals)" = 0 ] || fail "a node was removed from $store"
+}
+
+# measure_etcd 'N members'
+measure_etcd() {
+    begin_store "etcd, $1"
+    start_etcd "${1% *}"
+    measure_get_and_put '1 KiB' etcd_
+    keys=$((2 * requests))
+    fill etcd_fill
+    measure_delete etcd_
+}
+
+# print_cell COLUMN: Print the median and the range of a column of "row".
+print_cell() {
+    cut -d '|' -f "$1" "$dir/row" | sort -g | awk '
+        function short(x) { return sprintf(x < 99.95 ? "%.1f" : "%.0f", x) }
+        { sorted[NR] = $1 }
+        END { printf " %6s %-15s", short(sorted[(NR + 1) / 2]),
+                  "(" short(sorted[1]) "-" short(sorted[NR]) ")" }'
+}
+
+print_row() {
+    grep -F "$workload|$store|" "$dir/results" >"$dir/row" || return 0
+    printf '  %-31s' "$store"
+    if grep -q '|cached|' "$dir/row"; then
+        echo ' not measured, because too few reads came from a disk'
+        return
+    fi
+    print_cell 3
+    print_cell 4
+    [ -n "$URL" ] || print_cell 5
+    echo
+}
+
+# distinct COLUMN: Print a column's values in the order of their first use.
+distinct() { cut -d '|' -f "$1" "$dir/results" | awk '!seen[$0]++'; }
+
+print_results() {
+    echo "Median (min-max) of $ROUNDS rounds, with runs of $DURATION s" \
+        'and 64 connections'
+    cpu_heading='CPU us/request'
+    [ -z "$URL" ] || cpu_heading=
+    printf '%36s%-25s%-23s%s\n' '' requests/s 'p99 ms' "$cpu_heading"
+    distinct 1 | while read -r workload; do
+        echo "$workload"
+        distinct 2 | while read -r store; do print_row; done
     done
 }
 
 case_requests() {
-    print_heading
-    for nodes in '1 node' '3 nodes'; do
-        for sync in second always; do
-            stop_all
-            start_estoraje "${nodes% *}" $sync
-            fill fill
-            print_rows "estoraje, $nodes, -sync $sync"
-            check
-        done
-        stop_all
-        start_etcd "${nodes% *}"
-        fill etcd_fill
-        print_rows "etcd, $nodes, HTTP gateway" etcd_
+    for round in $(seq $ROUNDS); do
+        measure_estoraje '1 node' always
+        measure_estoraje '1 node' second
+        measure_etcd '1 member'
+        measure_estoraje '3 nodes' always
+        measure_estoraje '3 nodes' second
+        measure_etcd '3 members'
     done
-    echo
+    print_results | sed 's/ *$//'
 }
 
 measure_url() {
@@ -88,13 +185,27 @@ measure_url() {
     http "$first/_ready" >/dev/null || fail "$first is not ready"
     all_keys="$first/bench-[00000001-$keys]"
     trap 'clean_up; http -Z -X DELETE "$all_keys" 2>/dev/null || true' EXIT
-    print_heading
-    fill fill
-    print_rows "$first"
+    for round in $(seq $ROUNDS); do
+        begin_store "$first"
+        measure_get_and_put '1 KiB'
+    done
     check
+    print_results | sed 's/ *$//'
 }
 
-# ---- The second table.
+# ---- The second table: how the store copes with other work.
+
+# three_times COMMAND...: Set $median from the numbers that the command prints.
+three_times() {
+    for _ in 1 2 3; do "$@"; done >"$dir/runs"
+    median=$(sort -g "$dir/runs" | sed -n 2p)
+}
+
+# print_rate MODE CONNECTIONS
+print_rate() {
+    run "$@"
+    echo "$rate"
+}
 
 # report LABEL VALUE UNIT [REFERENCE WHAT_THE_REFERENCE_IS]
 report() {
@@ -113,11 +224,11 @@ case_durable() {
     for nodes in '1 node' '3 nodes'; do
         start_estoraje "${nodes% *}" always
         three_times time_appends
-        append=$(median 1)
+        append=$median
         urls=$(url 1)
-        three_times run PUT 1
+        three_times print_rate PUT 1
         report "Mean of one client's durable PUTs, $nodes" \
-            "$(calculate "1000 / $(median 1)")" ms "$append" 'a synced append'
+            "$(calculate "1000 / $median")" ms "$append" 'a synced append'
         stop_all
     done
 }
@@ -126,15 +237,15 @@ case_durable() {
 case_idle() {
     start_estoraje 1 second
     fill fill
-    three_times run GET 64
-    normal=$(median 1)
+    three_times print_rate GET 64
+    normal=$median
     for mode in idle waiting; do
         wait_for metric_is clients -lt 10
         launch_wrk crowd $mode 1000 $TIMEOUT
         wait_for metric_is clients -ge 1000
-        three_times run GET 64
+        three_times print_rate GET 64
         finish crowd INT
-        report "GETs with 1000 $mode clients" "$(median 1)" /s "$normal" normal
+        report "GETs with 1000 $mode clients" "$median" /s "$normal" normal
     done
 }
 
@@ -263,10 +374,11 @@ for setting in "DURATION=$DURATION" "MANY_KEYS=$MANY_KEYS" "PORT=$PORT"; do
 done
 TIMEOUT=600 # We give up on a step after so many seconds.
 
+CASES=$(echo "$CASES" | sed "s/\bwork\b/$WORK/")
 files=1024
 for case_name in $CASES; do
     command -v "case_$case_name" >/dev/null ||
-        fail "there is no case $case_name; choose from: $ALL disk"
+        fail "there is no case $case_name; try requests, work or disk"
     [ "$case_name" != idle ] || files=2048
 done
 # shellcheck disable=SC3045 # Every sh on Linux has ulimit -n.

@@ -10,7 +10,6 @@
 # The data is either spread over all 32 partitions, or put into only two. By
 # default, each of those two logs is as large as in a store of 10 GB.
 
-MIB=1048576
 LIGHT_KEYS=1000
 FLOOD_CLIENTS=192
 FLOOD_SECONDS=20
@@ -62,17 +61,14 @@ for_keys() {
 # start_with_data NODES PARTITIONS MIB: The values have 1 MiB each.
 start_with_data() {
     start_on_disks "$1" "$2" $(($3 / $2))
-    head -c $MIB /dev/zero >"$dir/large"
+    head -c "$MIB" /dev/zero >"$dir/large"
     for_keys 1 -H Expect: -T "$dir/large" || fail 'PUT failed'
     wait_for is_settled "$1"
 }
 
-# Remove the nodes' logs, and no other files, from the page cache.
 forget_logs() {
-    sync "$dir"/disk*/data/*.log
-    for log in "$dir"/disk*/data/*.log; do
-        dd if="$log" iflag=nocache count=0 status=none
-    done
+    sync "$dir"/server*/*.log
+    drop_logs
 }
 
 # is_settled NODES
@@ -84,12 +80,6 @@ is_settled() {
 }
 
 # ---- Measuring.
-
-# Every node logs the views that it sees, so we count each line only once.
-count_removals() {
-    grep -hEo 'view [0-9]+: [^ ]+ (is evicted|retires for)' \
-        "$dir"/server*.out | sort -u | wc -l
-}
 
 # observe COMMAND...: Time a command while the light clients run. They go on for
 # another second, because wrk does not report a request that is unanswered.

@@ -7,7 +7,7 @@
 -- and the total size. The mode "check" compares every byte.
 --
 -- The script exits with 1 after any error, unless the mode only counts errors.
--- Its last line of output is REQUESTS REQUESTS_PER_SECOND P50 P99 MAX ERRORS,
+-- Its last line of output is REQUESTS REQUESTS_PER_SECOND P99 MAX ERRORS,
 -- with the latencies in milliseconds.
 
 local function fail(message)
@@ -26,6 +26,7 @@ local function path_of(key) return string.format("/bench-%08d", key) end
 local function value_of(key) return path_of(key) .. padding end
 local function get(key) return format("GET", path_of(key)) end
 local function put(key) return format("PUT", path_of(key), value_of(key)) end
+local function delete(key) return format("DELETE", path_of(key)) end
 local function wait(key) return format("GET", "/none" .. key .. "?wait=60") end
 
 local function put_expiring(key)
@@ -41,18 +42,46 @@ local function put_new(key)
 end
 
 -- etcd wants base64, in which any four letters or digits stand for three bytes.
-local function etcd_get(key)
-    return format("POST", "/v3/kv/range", ('{"key":"%020d"}'):format(key))
+local etcd_value = string.rep("dnZ2", 341) .. "dg==" -- This is 1 KiB.
+local function json_key(key) return ('{"key":"%020d"}'):format(key) end
+local function json_pair(key)
+    return ('{"key":"%020d","value":"%s"}'):format(key, etcd_value)
 end
 
-local etcd_value = string.rep("dnZ2", 341) .. "dg==" -- This is 1 KiB.
-local function etcd_put(key)
-    local body = string.format('{"key":"%020d","value":"%s"}', key, etcd_value)
-    return format("POST", "/v3/kv/put", body)
+local function etcd(op, body) return format("POST", "/v3/kv/" .. op, body) end
+local function etcd_get(key) return etcd("range", json_key(key)) end
+local function etcd_put(key) return etcd("put", json_pair(key)) end
+local function etcd_delete(key) return etcd("deleterange", json_key(key)) end
+
+-- etcd is filled much sooner if each transaction writes a group of keys.
+local GROUP = 100
+local function etcd_put_group(group)
+    local puts = {}
+    for key = (group - 1) * GROUP + 1, group * GROUP do
+        table.insert(puts, '{"requestPut":' .. json_pair(key) .. "}")
+    end
+    return etcd("txn", '{"success":[' .. table.concat(puts, ",") .. "]}")
 end
 
 local function at_random(make_request)
     function request() return make_request(math.random(key_count)) end
+end
+
+-- Give each request another key, or report 0 requests if the keys run out.
+local function in_order(make_request)
+    local key = thread_index + 1
+
+    function request()
+        key = key + url_count -- Each URL has one thread.
+        if key <= key_count then return make_request(key) end
+        io.write("0\n")
+        os.exit(0)
+    end
+end
+
+-- etcd answers 200 even if the key did not exist.
+local function check_deleted(_, _, body)
+    if not body:find('"deleted":"1"') then fail("a delete got " .. body) end
 end
 
 -- Send one request for each key, in pipelined batches, and then exit.
@@ -95,11 +124,13 @@ end
 local MODES = {
     GET = { at_random, get, reads_values = true },
     PUT = { at_random, put },
+    DELETE = { in_order, delete },
     fill = { once_each, put },
     fill_expiring = { once_each, put_expiring },
     etcd_GET = { at_random, etcd_get, reads_values = true },
     etcd_PUT = { at_random, etcd_put },
-    etcd_fill = { once_each, etcd_put },
+    etcd_DELETE = { in_order, etcd_delete, response = check_deleted },
+    etcd_fill = { once_each, etcd_put_group, group = GROUP },
     check = { check },
     light = { check, counts_errors = true, delay_ms = 20 },
     flood = { at_random, put_new, counts_errors = true },
@@ -116,17 +147,19 @@ function setup(thread)
 end
 
 function init(args)
-    local url = args[4 + thread_index % (#args - 3)]
+    url_count = #args - 3
+    local url = args[4 + thread_index % url_count]
     local host, port = url:match("^http://%[?([^/]-)%]?:(%d+)$")
     if not host then fail(url .. " is not of the form http://HOST:PORT") end
-    if #args > 4 then wrk.thread.addr = wrk.lookup(host, port)[1] end
+    if url_count > 1 then wrk.thread.addr = wrk.lookup(host, port)[1] end
 
     mode_name, key_count = args[1], tonumber(args[2])
     padding = string.rep("v", args[3] - #path_of(1))
     math.randomseed(os.time() + thread_index)
     local mode = MODES[mode_name]
     local send, make_request = unpack(mode)
-    counts_errors = mode.counts_errors
+    key_count = math.ceil(key_count / (mode.group or 1))
+    counts_errors, response = mode.counts_errors, mode.response
     send(make_request)
     if mode.delay_ms then function delay() return mode.delay_ms end end
 end
@@ -147,6 +180,5 @@ function done(summary, latency)
     if not mode.is_silent and requests == 0 then fail("no response came") end
     if mode.reads_values and not has_values then fail("values are missing") end
     print(requests, requests / summary.duration * 1e6,
-        latency:percentile(50) / 1000, latency:percentile(99) / 1000,
-        latency.max / 1000, errors)
+        latency:percentile(99) / 1000, latency.max / 1000, errors)
 end

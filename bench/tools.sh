@@ -4,6 +4,8 @@
 # Server N listens on PORT+N, and on PORT+100+N for its peers. Each running
 # process has a file NAME.pid in $dir, so that stop_all can always find it.
 
+MIB=1048576
+
 # fail MESSAGE: The signal ends the script even if we are in a subshell.
 fail() {
     echo "bench: $1" >&2
@@ -13,7 +15,7 @@ fail() {
 
 calculate() { awk "BEGIN { printf \"%.3f\n\", ($1) }"; }
 url() { echo "http://127.0.0.1:$((PORT + $1))"; }
-http() { curl -q --silent --fail --noproxy '*' --max-time $TIMEOUT "$@"; }
+http() { curl -q --silent --fail --noproxy '*' --max-time "$TIMEOUT" "$@"; }
 metric() { http "$(url 1)/_metrics" | grep -Po "^estoraje_$1 \K.*"; }
 metric_is() { test "$(metric "$1" || fail "node 1 reports no $1")" "$2" "$3"; }
 
@@ -98,7 +100,8 @@ start_etcd() {
     members=$(seq 51 $((50 + $1)))
     peers=$(for n in $members; do echo "$n=$(url $((100 + n)))"; done)
     for n in $members; do
-        launch "server$n" etcd --name "$n" --data-dir "$dir/server$n" \
+        launch "server$n" env ETCD_UNSUPPORTED_ARCH=arm64 etcd \
+            --name "$n" --data-dir "$dir/server$n" \
             --listen-client-urls "$(url "$n")" \
             --advertise-client-urls "$(url "$n")" \
             --listen-peer-urls "$(url $((100 + n)))" \
@@ -147,12 +150,12 @@ launch_wrk() {
 finish_wrk() {
     finish "$@"
     tail -n 1 "$dir/$1.out" >"$dir/result"
-    read -r requests rate p50 p99 slowest errors <"$dir/result"
+    read -r requests rate p99 slowest errors <"$dir/result"
 }
 
 # fill MODE: Write all keys, and do not leave the disk busy with them.
 fill() {
-    launch_wrk wrk "$1" 256 $TIMEOUT 1
+    launch_wrk wrk "$1" 256 "$TIMEOUT" 1
     finish wrk
     sync --file-system "$dir"
 }
@@ -163,21 +166,42 @@ check() {
     finish wrk
 }
 
-# Print the CPU time that all servers have used, in microseconds.
-cpu_time() {
-    cat "$dir"/server*.pid 2>/dev/null | sed 's|.*|/proc/&/stat|' | xargs cat |
-        awk -v hz="$(getconf CLK_TCK)" '{ ticks += $14 + $15 }
-            END { printf "%.0f", ticks * 1e6 / hz }'
+# read_proc FILE: Print that file of each server's directory in /proc.
+read_proc() {
+    cat "$dir"/server*.pid 2>/dev/null | sed "s|.*|/proc/&/$1|" | xargs -r cat
 }
 
-# run MODE CONNECTIONS: Run wrk once, and print RATE P50 P99 CPU_PER_REQUEST.
+# Print the CPU time that all servers have used, in microseconds.
+cpu_time() {
+    read_proc stat | awk -v hz="$(getconf CLK_TCK)" '{ ticks += $14 + $15 }
+        END { printf "%.0f", ticks * 1e6 / hz }'
+}
+
+# Print the bytes that all servers have read from a disk, not from the cache.
+bytes_read() {
+    read_proc io | awk '/^read_bytes/ { sum += $2 } END { printf "%.0f", sum }'
+}
+
+# Remove the nodes' logs from the page cache. They must have been synced.
+drop_logs() {
+    for log in "$dir"/server*/*.log; do
+        dd if="$log" iflag=nocache count=0 status=none
+    done
+}
+
+# Every node logs the views that it sees, so we count each line only once.
+count_removals() {
+    grep -hEo 'view [0-9]+: [^ ]+ (is evicted|retires for)' \
+        "$dir"/server*.out | sort -u | wc -l
+}
+
+# run MODE CONNECTIONS [COMMAND]: Run wrk once, and the command meanwhile. Set
+# the variables of finish_wrk, and $cpu to the microseconds per request.
 run() {
     before=$(cpu_time)
     launch_wrk wrk "$1" "$2" "$DURATION"
+    [ $# = 2 ] || "$3"
     finish_wrk wrk
-    echo "$rate $p50 $p99 $(calculate "($(cpu_time) - $before) / $requests")"
+    [ "$requests" != 0 ] || return 0
+    cpu=$(calculate "($(cpu_time) - $before) / $requests")
 }
-
-# three_times COMMAND... keeps its output, of which `median COLUMN` picks one.
-three_times() { for _ in 1 2 3; do "$@"; done >"$dir/runs"; }
-median() { cut -d ' ' -f "$1" "$dir/runs" | sort -g | sed -n 2p; }
