@@ -209,7 +209,7 @@ print_rate() {
 
 # report LABEL VALUE UNIT [REFERENCE WHAT_THE_REFERENCE_IS]
 report() {
-    printf '%-50s %9.2f %s' "$1" "$2" "$3"
+    printf '%-52s %9.2f %s' "$1" "$2" "$3"
     [ $# = 3 ] || printf ', %.2f times %s' "$(calculate "$2 / $4")" "$5"
     echo
 }
@@ -241,7 +241,7 @@ case_idle() {
     normal=$median
     for mode in idle waiting; do
         wait_for metric_is clients -lt 10
-        launch_wrk crowd $mode 1000 $TIMEOUT
+        launch_wrk crowd $mode 1000 "$TIMEOUT"
         wait_for metric_is clients -ge 1000
         three_times print_rate GET 64
         finish crowd INT
@@ -254,7 +254,7 @@ case_growth() {
     limit=$(awk '$2 == "NODES_MAX" { print $3 }' ring.h)
     start_estoraje 3 always
     fill fill
-    launch_wrk wrk check 12 $TIMEOUT 12
+    launch_wrk wrk check 12 "$TIMEOUT" 12
     wait_for metric_is clients -ge 4
     timed grow 4 "$limit"
     finish_wrk wrk INT
@@ -268,6 +268,7 @@ use_many_keys() {
     keys=$MANY_KEYS
     value_bytes=100
     if [ ! -d "$dir/many" ]; then
+        echo "Writing $keys keys" >&2
         start_estoraje 1 second
         timed fill fill
         fill_seconds=${seconds%.*}
@@ -280,7 +281,7 @@ use_many_keys() {
 
 # get_during COMMAND...: Send GETs for as long as COMMAND runs, and set $p99.
 get_during() {
-    launch_wrk wrk GET 64 $TIMEOUT
+    launch_wrk wrk GET 64 "$TIMEOUT"
     wait_for metric_is clients -ge 32
     timed "$@"
     finish_wrk wrk INT
@@ -315,17 +316,20 @@ case_catchup() {
     report_p99_during catch-up grow 3 3
 }
 
-# Deleting 512 MiB of large values makes all logs due for compaction at once.
-# The measurement ends when half of that space has come back.
+# A log is compacted when half of it is garbage. So we write large values that
+# take more space than the small ones, and delete them. The measurement ends
+# when half of that space has come back.
 case_compaction() {
     use_many_keys
     start_estoraje 1 second
+    garbage_mib=$((256 + 3 * $(metric log_bytes) / 2 / MIB))
+    large_keys="$urls/large-[1-$((4 * garbage_mib))]"
     head -c 256K /dev/zero >"$dir/large"
-    http -H Expect: -T "$dir/large" "$urls/large-[1-2048]" || fail 'PUT failed'
+    http -H Expect: -T "$dir/large" "$large_keys" || fail 'PUT failed'
     sync --file-system "$dir"
     measure_normal
-    goal=$(($(metric log_bytes) - 256 * 1024 * 1024))
-    http -X DELETE "$urls/large-[1-2048]" || fail 'DELETE failed'
+    goal=$(($(metric log_bytes) - garbage_mib * MIB / 2))
+    http -X DELETE "$large_keys" || fail 'DELETE failed'
     metric_is log_bytes -ge $goal || fail 'compaction was too quick to measure'
     report_p99_during compaction wait_for metric_is log_bytes -lt $goal
 }
@@ -343,12 +347,13 @@ case_listing() {
 }
 
 # As many keys again expire in the same second, after all have been written.
+# We allow three times as long for writing them as the first keys took.
 case_expiry() {
     use_many_keys
     start_estoraje 1 second
     measure_normal
     goal=$(metric live_bytes)
-    export EXPIRES_AT=$(($(date +%s) + 2 * fill_seconds + 4))
+    export EXPIRES_AT=$(($(date +%s) + 3 * fill_seconds + 5))
     fill fill_expiring
     all_bytes=$(metric live_bytes)
     [ "$(date +%s)" -lt $EXPIRES_AT ] || fail 'the keys expired too soon'
@@ -361,7 +366,7 @@ case_restart() {
     use_many_keys
     timed start_estoraje 1 second
     kib=$(awk '/^VmRSS/ { print $2 }' "/proc/$(cat "$dir/server1.pid")/status")
-    report "Restart with $keys keys (set MANY_KEYS for more)" "$seconds" s
+    report "Restart with $keys keys" "$seconds" s
     report "  Memory per key of 14 bytes" "$((kib * 1024 / keys))" bytes
     check
 }
@@ -372,7 +377,9 @@ for setting in "DURATION=$DURATION" "MANY_KEYS=$MANY_KEYS" "PORT=$PORT"; do
     expr "$setting" : '[A-Z_]*=[1-9][0-9]*$' >/dev/null ||
         fail "$setting is not a positive whole number"
 done
-TIMEOUT=600 # We give up on a step after so many seconds.
+
+# We give up on a step after so many seconds.
+TIMEOUT=$((600 + MANY_KEYS / 5000))
 
 CASES=$(echo "$CASES" | sed "s/\bwork\b/$WORK/")
 files=1024
