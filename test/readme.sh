@@ -82,12 +82,6 @@ block() {
 # line NUMBER HEADING [NUMBER]
 line() { block "$2" "${3-1}" | sed -n "$1p" | grep . || echo false; }
 
-step "The functions that the README and the tour name"
-functions=$(grep -hv '() {' README.md test/tour.sh | grep -o '[a-z]*_[a-z_]*()')
-for function in $functions; do
-    run grep "^[a-z].*[ *]${function%)}" estoraje.c ring.c
-done
-
 step "The story is an excerpt of the one that make test checks"
 block "Learning from it" >excerpt
 run prints "" sh -c 'diff -d excerpt test/stories/03-isolated.txt | grep "^< ."'

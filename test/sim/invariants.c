@@ -66,8 +66,6 @@ static void check_partition(int partition) {
     struct replica_state state = this_machine->server->replica(partition);
 
     note_repair(this_machine, partition, &state);
-    if (checks_only_clients)
-        return;
     check_replica(this_machine, partition, state);
     if (state.committed <= committed[partition])
         return;
@@ -82,8 +80,7 @@ static void check_partition(int partition) {
 void invariants_check(void) {
     if (!can_be_inspected(this_machine))
         return;
-    if (!checks_only_clients)
-        check_view(this_machine);
+    check_view(this_machine);
     for (int partition = 0; partition < CHAINS; partition++)
         check_partition(partition);
 }

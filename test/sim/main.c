@@ -7,7 +7,6 @@
  *   DURATION=n      Do as many runs as fit into n seconds.
  *   SEED=n          Do one run, and print all that happens.
  *   FAILURES=n      Stop after n failures (default: 10).
- *   CLIENTS_ONLY=1  Check only what the clients see.
  *   STORY=file      Tell a story instead; see story.c.
  */
 #include "sim.h"
@@ -20,7 +19,7 @@
 
 struct settings settings;
 long seed;
-bool is_tracing, checks_only_clients;
+bool is_tracing;
 struct fiber *director;
 
 /* ---- One run. */
@@ -138,7 +137,6 @@ int main(int argc, char **argv) {
                   MAP_SHARED | MAP_ANONYMOUS, -1, 0);
     if (getenv("STORY") != NULL)
         story_main(getenv("STORY"), setting("HAS_BUG", 0) != 0);
-    checks_only_clients = setting("CLIENTS_ONLY", 0) != 0;
     seed = setting("SEED", 0);
     is_tracing = seed != 0;
     if (is_tracing)
