@@ -13,7 +13,7 @@ cd "$(dirname "$0")/.." || exit 1
 PATH=$PATH:/usr/sbin:/sbin
 
 if [ $$ != 1 ]; then
-    test/need.sh etcdctl:etcd-client ip:iproute2 haproxy:haproxy nginx:nginx \
+    .ops/need.sh etcdctl:etcd-client ip:iproute2 haproxy:haproxy nginx:nginx \
         ccache:ccache chromium:chromium jq:jq promtool:prometheus \
         logger:bsdutils pgrep:procps nft:nftables socat:socat wrk:wrk || exit 1
     isolate="unshare -rnmpf --kill-child --mount-proc"
@@ -29,7 +29,7 @@ trap 'exit 1' INT TERM
 # We work on a copy of the project in a private /run.
 mount -t tmpfs none /run && ip link set lo up && mkdir /run/bin || exit 1
 cp -r --preserve=timestamps Makefile README.md ./*.[ch] estoraje test bench \
-    .ci .images .ops /run
+    .ci .ops /run
 cp "$(command -v etcd)" "$(command -v etcdctl)" /run/bin || exit 1
 cd /run || exit 1
 

@@ -8,7 +8,7 @@
  * Meanwhile, the main thread is the operator. It disturbs the nodes b, c and d.
  * Node a runs from beginning to end, so that a restart cannot hide its leaks.
  */
-#include "../test/cluster.h"
+#include "cluster.h"
 
 #include <pthread.h>
 #include <stdatomic.h>

@@ -124,7 +124,7 @@ start() {
     for node in $NODES; do
         wait_until_ready "$node"
     done
-    curl --fail --retry 3 -T test/ring.html -H 'Content-Type: text/html' \
+    curl --fail --retry 3 -T .ops/ring.html -H 'Content-Type: text/html' \
         "$(url node1)/ring" || echo "Cannot store the ring page." >&2
     cat <<'END'
 Three nodes are ready on localhost, ports 8000, 8001 and 8002.
