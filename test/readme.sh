@@ -141,6 +141,7 @@ chmod +x spy/sync
 run env PATH="/run/spy:$PATH" make install-service DESTDIR=/run/staged
 find /run/staged -type f >installed
 while read -r file; do run grep -xF "$file.new" synced; done <installed
+run cmp .ops/README.md staged/usr/local/share/doc/estoraje/README.md
 
 # ---- The quick start and the recipes.
 
