@@ -1,91 +1,146 @@
 #!/bin/sh
 # Make sure that the commands and C headers that a make target needs exist.
 #
-# Usage: need.sh REQUIREMENT:PACKAGE...
+# Usage: need.sh [--fetch] REQUIREMENT...
 #
-# A REQUIREMENT is a command, or a header if it ends in ".h". PACKAGE is the
-# Debian package that provides it. Missing packages are installed if apt-get is
-# available and the user is root or can use sudo without a password. Otherwise
-# the script prints what is missing and exits with status 1.
+# A REQUIREMENT is a command, or a header if it ends in ".h". If one is missing,
+# the script says how to install it, and exits with status 1.
+#
+# With --fetch, it first tries to get the missing ones from apt. It only unpacks
+# them into build/tools, where the Makefile finds them. That needs no privileges,
+# and starts no service. The exceptions are the compiler, which does not work if
+# it is merely unpacked, and curl, which users type themselves. We install those
+# two in the system, and only if we are root.
+#
+# shellcheck disable=SC2046,SC2086 # Lists of names are split into words.
 set -u
-PATH=$PATH:/usr/sbin:/sbin
+cd "$(dirname "$0")/.." || exit 1
+TOOLS=build/tools
+WORK=build/fetch
 
-# is_available REQUIREMENT
 is_available() {
     case $1 in
-    *.h) echo "#include <$1>" | ${CC:-cc} -E -xc - >/dev/null 2>&1 ;;
-    *) command -v "$1" >/dev/null ;;
-    esac
+    *.h) echo "#include <$1>" | ${CC:-cc} -I$TOOLS/include -E -xc - ;;
+    *) command -v "$1" ;;
+    esac >/dev/null 2>&1
 }
 
-# find_missing REQUIREMENT:PACKAGE...
-# Set $missing and $packages to lists in which each word follows a space.
-find_missing() {
-    missing=
-    packages=
-    for pair in "$@"; do
-        if ! is_available "${pair%%:*}"; then
-            missing="$missing ${pair%%:*}"
-            packages="$packages ${pair#*:}"
-        fi
-    done
+list_missing() {
+    for requirement in "$@"; do
+        is_available "$requirement" || echo "$requirement"
+    done | xargs
+}
+
+# list_packages SYSTEM REQUIREMENT...
+# Most packages are named after their command.
+list_packages() {
+    system=$1
+    shift
+    for requirement in "$@"; do
+        case $system:$requirement in
+        *:cc) echo gcc ;;
+        debian:stdio.h) echo libc6-dev ;;
+        debian:cmocka.h) echo libcmocka-dev libcmocka0 ;;
+        debian:fuse3/*) echo libfuse3-dev ;;
+        debian:sanitizer/*) echo libclang-rt-dev ;;
+        debian:musl-gcc) echo musl-tools ;;
+        debian:etcd) echo etcd-server ;;
+        debian:etcdctl) echo etcd-client ;;
+        debian:ip | debian:tc) echo iproute2 ;;
+        fedora:stdio.h) echo glibc-devel ;;
+        fedora:cmocka.h) echo libcmocka-devel libasan libubsan ;;
+        fedora:fuse3/*) echo fuse3-devel ;;
+        fedora:sanitizer/*) echo compiler-rt ;;
+        fedora:clang-format) echo clang-tools-extra ;;
+        fedora:ip | fedora:tc) echo iproute iproute-tc ;;
+        *:etcdctl) echo etcd ;;
+        *:mkfs.ext4) echo e2fsprogs ;;
+        *:nft) echo nftables ;;
+        *:pgrep) echo procps ;;
+        *:promtool) echo prometheus ;;
+        *) echo "$requirement" ;;
+        esac
+    done | sort -u | xargs
 }
 
 exit_with_instructions() {
-    echo "These are required but not installed:$missing" >&2
-    if [ "$(uname)" = Darwin ]; then
-        echo "Run xcode-select --install for a compiler, and install the" \
-            "rest with Homebrew, as in: brew install etcd" >&2
+    echo "These are required but missing: $missing"
+    if [ "$(uname)" != Darwin ]; then
+        echo "On Debian or Ubuntu, run as root:" \
+            "apt-get install $(list_packages debian $missing)"
+        echo "On Fedora, run as root: dnf install $(list_packages fedora $missing)"
+    elif ! is_available stdio.h; then
+        echo "To get a compiler, run: xcode-select --install"
     else
-        echo "On Debian or Ubuntu, run as root: apt-get install$packages" >&2
+        echo "With Homebrew, run: brew install $(list_packages brew $missing)"
     fi
     exit 1
+} >&2
+
+# install_in_system PACKAGE...
+# An update fails if any one source is broken, so only the installation counts.
+install_in_system() {
+    [ "$(id -u)" = 0 ] || return 1
+    echo "Installing with apt-get: $*"
+    apt-get -qq update
+    DEBIAN_FRONTEND=noninteractive apt-get -qq -o DPkg::Lock::Timeout=120 \
+        install -y --no-install-recommends "$@" </dev/null >/dev/null
 }
 
-# as_root COMMAND...
-as_root() {
-    if [ "$(id -u)" = 0 ]; then
-        "$@"
-    else
-        sudo -n "$@"
+# Run apt-get with package lists and a cache of our own.
+private_apt_get() {
+    apt-get -qq -c $WORK/apt.conf -o "Dir::State::Lists=$PWD/$WORK/lists" \
+        -o "Dir::Cache=$PWD/$WORK" -o "APT::Sandbox::User=$(id -un)" \
+        -o Debug::NoLocking=true -o Acquire::Languages=none "$@" </dev/null
+}
+
+# publish DIRECTORY TEST...: Move the unpacked files that pass find's tests.
+publish() {
+    directory=$TOOLS/$1
+    shift
+    mkdir -p "$directory" && find $WORK/root "$@" -exec mv -t "$directory" {} +
+}
+
+# fetch PACKAGE...
+# Download packages, with those of their dependencies that the system lacks.
+fetch() {
+    echo "Fetching into $TOOLS: $*"
+    rm -rf $WORK
+    mkdir -p $WORK/lists/partial $WORK/archives/partial || return 1
+
+    # The hooks of an update write to /var, and on Ubuntu they start services.
+    echo '#clear APT::Update;' >$WORK/apt.conf
+    private_apt_get update
+    private_apt_get install -y --download-only --reinstall \
+        --no-install-recommends "$@" || return 1
+    for package in "$WORK"/archives/*.deb; do
+        dpkg-deb -x "$package" $WORK/root || return 1
+    done
+
+    # Each file appears by a rename, and the libraries come first. So wherever
+    # we are interrupted, a header or a command that can be found is complete.
+    sync --file-system $WORK &&
+        publish lib ! -type d -name 'lib*.so*' &&
+        publish include -type f -name '*.h' &&
+        publish bin -type f -path '*bin/*' &&
+        rm -r $WORK
+}
+
+# Another make may be fetching, so we look for what is missing once it is done.
+provide() {
+    mkdir -p build && exec 9>$WORK.lock && flock 9 || return 1
+    basics=$(list_missing "$@" | grep -Eow 'g?cc|stdio.h|curl')
+    if [ -n "$basics" ]; then
+        install_in_system $(list_packages debian $basics) || return 1
     fi
+    tools=$(list_missing "$@")
+    [ -z "$tools" ] || fetch $(list_packages debian $tools)
 }
 
-can_install() {
-    command -v apt-get >/dev/null && as_root true 2>/dev/null
-}
-
-apt_get() {
-    as_root env DEBIAN_FRONTEND=noninteractive apt-get -qq \
-        -o DPkg::Lock::Timeout=120 "$@" </dev/null >/dev/null
-}
-
-# The first attempt fails if the package lists are missing or out of date.
-install_packages() {
-    if ! apt_get install -y --no-install-recommends "$@" 2>/dev/null; then
-        apt_get update
-        apt_get install -y --no-install-recommends "$@"
-    fi
-}
-
-# Installing a server also starts it, now and at every boot. We only need its
-# executable.
-disable_service() {
-    as_root systemctl -q disable --now "$1" || as_root service "$1" stop
-}
-
-find_missing "$@"
-[ -n "$missing" ] || exit 0
-can_install || exit_with_instructions
-
-echo "Installing packages:$packages"
-# shellcheck disable=SC2086 # Each package is a separate argument.
-install_packages $packages || exit_with_instructions
-for package in $packages; do
-    case $package in
-    etcd-server | haproxy | nginx | prometheus) disable_service "${package%-server}" ;;
-    esac >/dev/null 2>&1
-done
-
-find_missing "$@"
+if [ "$1" = --fetch ]; then
+    shift
+    [ -n "$(list_missing "$@")" ] || exit 0
+    is_available apt-get && provide "$@"
+fi
+missing=$(list_missing "$@")
 [ -z "$missing" ] || exit_with_instructions

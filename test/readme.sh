@@ -13,9 +13,9 @@ cd "$(dirname "$0")/.." || exit 1
 PATH=$PATH:/usr/sbin:/sbin
 
 if [ $$ != 1 ]; then
-    .ops/need.sh etcdctl:etcd-client ip:iproute2 haproxy:haproxy nginx:nginx \
-        ccache:ccache chromium:chromium jq:jq promtool:prometheus \
-        logger:bsdutils pgrep:procps nft:nftables socat:socat wrk:wrk || exit 1
+    # Some commands run with cron's PATH, so a tool in build/tools will not do.
+    PATH=/usr/bin:/bin:/usr/sbin:/sbin .ops/need.sh curl etcd etcdctl jq wrk ip \
+        nft pgrep socat haproxy nginx promtool ccache chromium || exit 1
     isolate="unshare -rnmpf --kill-child --mount-proc"
     if ! error=$($isolate ip link add switch type bridge 2>&1); then
         echo "Skipped: this user cannot create namespaces ($error)."

@@ -78,11 +78,7 @@ for program in "$@"; do
     echo "$program 0 passed, 1 failed" >"$results/${program##*/}.summary"
 done
 
-# These two programs pass values of 16 MiB through clusters. Beside six other
-# programs, a node can need over a second for one value, and would be evicted.
-alone='build/test/cluster_(memory|congestion)'
-printf '%s\n' "$@" | grep -Ex "$alone" | xargs -r -n 1 "$0" --one
-printf '%s\n' "$@" | grep -Evx "$alone" | xargs -r -n 1 -P "${JOBS:-6}" "$0" --one
+printf '%s\n' "$@" | xargs -n 1 -P "${JOBS:-6}" "$0" --one
 
 # The nodes' logs are long, so repeat each failure where it is easy to find.
 for program in "$@"; do

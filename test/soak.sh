@@ -39,4 +39,4 @@ mkdir -p "$dir/disk-a" "$dir/disk-b" "$dir/disk-c" "$dir/disk-d"
 
 rm -rf build/soak-logs
 mkdir build/soak-logs
-DISKS=$dir TMPDIR=$PWD/build/soak-logs KEEP=1 build/soak
+DISKS=$dir TMPDIR=$PWD/build/soak-logs KEEP=1 build/test/soak

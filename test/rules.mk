@@ -1,0 +1,120 @@
+# The Makefile includes these rules. README.md in this directory describes them.
+
+# ---- Tests with real nodes.
+
+SANITIZE = -O1 -fsanitize=address,undefined -fno-sanitize-recover=all
+CMOCKA   = -idirafter build/tools/include -Lbuild/tools/lib -lcmocka
+HARNESS  = test/harness.c $(wildcard test/*.h) ring.c ring.h build/faults.so
+ANNOUNCE = @mkdir -p $(@D) && echo 'Compiling $@'
+
+# Each value of SANITIZE, such as -fsanitize=thread, gets a server of its own.
+SANITIZED := build/estoraje-$(firstword $(shell echo '$(CC) $(SANITIZE)' | cksum))
+ESTORAJE  ?= $(SANITIZED)
+RUN        = ESTORAJE='$(ESTORAJE)' test/run.sh
+
+# We build the servers, unless the user has named one. Floods need a fast one.
+IS_OURS = $(filter file,$(origin ESTORAJE))
+SERVER  = $(if $(IS_OURS),$(SANITIZED))
+export ESTORAJE_PLAIN = $(if $(IS_OURS),$(CURDIR)/estoraje)
+export ESTORAJE_NEXT  = $(CURDIR)/build/next-protocol
+
+SOURCES  := $(filter-out test/soak.c,$(shell grep -l '^TEST_CASE' test/*.c))
+PROGRAMS := $(SOURCES:%.c=build/%)
+CLUSTERS := $(filter build/test/cluster_%,$(PROGRAMS))
+
+# These programs pass values of 16 MiB through clusters. Beside other programs,
+# a node can need over a second for one value, and would be evicted.
+FLOODS := build/test/cluster_congestion build/test/cluster_memory
+
+# The slow programs start first.
+SLOW  := $(filter-out $(FLOODS),$(CLUSTERS) build/test/storage)
+QUICK := $(filter-out $(FLOODS) $(SLOW),$(PROGRAMS))
+
+test: ## Run the tests (or one program: make test-http ONLY='*chunk*')
+	@echo 'The tests take about three minutes on two cores.'
+	@$(MAKE) -s -j2 $(SERVER) $(SLOW) $(QUICK)
+	@$(RUN) $(SLOW) sim $(QUICK)
+test-floods:
+	@echo 'The floods take about two minutes.'
+	@$(MAKE) -s -j2 $(SERVER) $(FLOODS)
+	@JOBS=1 $(RUN) $(FLOODS)
+test-%: build/test/% $(SERVER)
+	@$(RUN) $<
+
+# Three members of etcd need much CPU, so fewer programs run side by side.
+test-elections: $(SERVER) $(CLUSTERS)
+	@ETCD_MEMBERS=3 JOBS=$${JOBS:-3} $(RUN) $(filter-out $(FLOODS),$(CLUSTERS))
+	@ETCD_MEMBERS=3 JOBS=1 $(RUN) $(FLOODS)
+
+soak: build/test/soak
+	@ESTORAJE='$(if $(IS_OURS),estoraje,$(ESTORAJE))' test/soak.sh
+
+# Whatever is compiled for the tests waits for this target.
+tools:
+	@test -e /proc/self/fd || { echo 'The tests need Linux with /proc.' \
+	    'In a chroot, run: mount -t proc proc /proc'; exit 1; }
+	@$(NEED) cmocka.h etcd etcdctl jq wrk ip tc nft
+plain-server: | tools
+	@$(MAKE) -sq estoraje || { echo 'Compiling estoraje' && $(MAKE) -s estoraje; }
+
+$(PROGRAMS) build/test/soak: build/%: %.c $(HARNESS) | tools
+	$(ANNOUNCE)
+	@$(COMPILE) -O0 -o $@ $(filter %.c,$^) $(CMOCKA)
+$(CLUSTERS) build/test/soak: test/cluster.c | plain-server
+build/test/cluster_congestion build/test/cluster_network: test/network.c
+build/test/cluster_membership: | build/next-protocol
+build/faults.so: test/faults.c | tools
+	$(ANNOUNCE)
+	@$(COMPILE) -shared -fPIC -o $@ $< -ldl
+$(SANITIZED): $(PROGRAM) | tools
+	$(ANNOUNCE)
+	@$(COMPILE) $(SANITIZE) -o $@ estoraje.c ring.c
+build/next-protocol: $(PROGRAM) | tools
+	$(ANNOUNCE)
+	@sed 's/define PROTOCOL_NUMBER/& 1 +/' $< | $(COMPILE) -O0 -I. -o $@ -xc - ring.c
+build/slowdisk: bench/slowdisk.c
+	@CC='$(CC)' .ops/need.sh fuse3/fuse_opt.h mkfs.ext4
+	mkdir -p build && $(COMPILE) -o $@ $< -lfuse3
+.PHONY: test test-floods test-elections soak tools plain-server
+
+# ---- The simulation. sim/main.c describes its settings.
+
+SIM_CHECKS ?= -fsanitize=undefined -fno-sanitize-recover=all
+SIM := build/sim-$(firstword $(shell echo '$(CC) $(SIM_CHECKS)' | cksum))
+
+story: $(SIM)/sim ## Type commands to a simulated cluster, or run a story (NAME=lease)
+	@test/sim/story.sh $< print '$(if $(filter command%,$(origin NAME)),$(NAME),-)'
+stories: $(SIM)/sim
+	@test/sim/story.sh $< $(if $(REWRITE),rewrite,check) test/stories/*.txt
+sim: $(SIM)/sim $(SIM)/server.so ## Simulate faults (RUNS=..., DURATION=..., SEED=...)
+	@$^
+mutants: $(SIM)/sim
+	@test/sim/mutants.sh $<
+
+$(SIM)/sim: $(filter-out %/server.c,$(wildcard test/sim/*.[ch]))
+	$(ANNOUNCE)
+	@$(COMPILE) $(SIM_CHECKS) -rdynamic -o $@ $(filter %.c,$^) -ldl
+$(SIM)/server.so: $(PROGRAM) test/sim/server.[ch] test/sim/build.sh
+	$(ANNOUNCE)
+	@CC='$(CC)' test/sim/build.sh estoraje.c $(@D) -O2 $(SIM_CHECKS)
+.PHONY: story stories sim mutants
+
+# ---- Other checks.
+
+test-readme: estoraje
+	@test/readme.sh
+check check-portable:
+	@FLAGS='$(ALWAYS)' test/check.sh $@
+
+# Older sanitizers crash under address space randomization.
+fuzz: fuzz-http fuzz-peer fuzz-log fuzz-etcd
+fuzz-%: build/fuzzer
+	@mkdir -p build/$@ && TARGET=$* $$(setarch -R echo setarch -R 2>/dev/null) $< \
+	    -max_total_time=$(or $(FUZZ_SECONDS),12) -timeout=30 -max_len=256 -len_control=0 \
+	    -print_funcs=0 -artifact_prefix=build/$@- build/$@ 2>build/$@.txt \
+	    && echo "$*: $$(tail -n 1 build/$@.txt)" || { tail -n 80 build/$@.txt; false; }
+build/fuzzer: test/fuzz.c $(PROGRAM)
+	@CC=clang .ops/need.sh clang sanitizer/asan_interface.h
+	mkdir -p build && clang $(ALWAYS) -g $(SANITIZE) -fsanitize=fuzzer \
+	    -fno-sanitize-coverage=trace-cmp -fno-zero-initialized-in-bss -o $@ $<
+.PHONY: test-readme check check-portable fuzz
