@@ -4,8 +4,9 @@
 # Usage: run.sh PROGRAM...
 #
 # A PROGRAM is a cmocka program, or "sim" for `make stories` and `make sim`.
-# The script prints a line for each program, and the output of each test that
-# failed or was skipped. The full output is kept in build/results/.
+# The script prints its progress, a line for each program, the output of each
+# test that failed, and the reasons for skipping tests. The full output is kept
+# in build/results/. JOBS is the number of programs that run at a time.
 set -u
 results=build/results
 
@@ -40,7 +41,7 @@ summarize() {
         /^\[ RUN      \]/ { output = "" }
         { output = output $0 "\n" }
         /^\[       OK \]/ { passed++; output = "" }
-        /^\[  SKIPPED \]/ { skipped++; printf "%s", output; output = "" }
+        /^\[  SKIPPED \]/ { skipped++; output = "" }
         /^\[  FAILED  \]/ { failed++; printf "%s", output; output = "" }
         END {
             if (output != "" || (code != 0 && failed == 0)) {
@@ -67,23 +68,46 @@ run() {
     cat "$result.summary"
 }
 
+# collect SUFFIX PROGRAM...: Print these programs' logs or summaries.
+collect() {
+    suffix=$1
+    shift
+    for program in "$@"; do
+        cat "$results/${program##*/}.$suffix"
+    done
+}
+
+# show_progress PROGRAM...: Print a line every ten seconds, until the script ends.
+show_progress() {
+    started=$(date +%s)
+    while sleep 10 >/dev/null 2>&1 && kill -0 $$ 2>/dev/null; do
+        count=$(collect log "$@" | grep -c '^\[       OK \]')
+        echo "... $count passed after $(($(date +%s) - started)) s"
+    done
+}
+
 # Background jobs ignore Ctrl-C, so xargs starts this script for each program.
 if [ "$1" = --one ]; then
     run "$2"
     exit
 fi
 
+# A program counts as failed until its summary says otherwise.
 mkdir -p "$results"
 for program in "$@"; do
-    echo "$program 0 passed, 1 failed" >"$results/${program##*/}.summary"
+    : >"$results/${program##*/}.log"
+    echo "$program 0 passed, 1 failed" >"$results/${program##*/}.summary" || exit 1
 done
 
+show_progress "$@" &
 printf '%s\n' "$@" | xargs -n 1 -P "${JOBS:-6}" "$0" --one
+kill $!
+
+collect log "$@" | sed -n 's/^Skipped because/skipped because/p' | sort | uniq -c |
+    sed 's/^ *//'
 
 # The nodes' logs are long, so repeat each failure where it is easy to find.
-for program in "$@"; do
-    grep -E '^(ERROR:|\[  (ERROR |FAILED)  \])' "$results/${program##*/}.summary"
-done
+collect summary "$@" | grep -E '^(ERROR:|\[  (ERROR |FAILED)  \])'
 
 for program in "$@"; do
     tail -n 1 "$results/${program##*/}.summary"
