@@ -217,8 +217,12 @@ void node_spawn(struct node *node) {
         shell("cat %s >>%s.earlier.log && rm %s", log, name, log);
     if (node->can_have_faults) {
         EXPECT(faults_library != NULL, "build/faults.so is missing");
-        preload = text("env LD_PRELOAD='%s' FAULTS=\"$SANDBOX/%s\"",
-                       faults_library, name);
+
+        /* LD_PRELOAD splits at spaces, which the library's path may have. */
+        if (access("faults.so", F_OK) != 0)
+            assert_int_equal(symlink(faults_library, "faults.so"), 0);
+        preload =
+            text("env LD_PRELOAD=./faults.so FAULTS=\"$SANDBOX/%s\"", name);
     }
     node->pid = process_start("exec >%s 2>&1; exec %s %s \"$ESTORAJE\" -name %s"
                               " -port %d -peerPort %d -dataPath %s %s",

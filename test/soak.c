@@ -297,7 +297,7 @@ static double measure(const char *command) {
 }
 
 static double disk_mb(const struct node *node) {
-    return measure(text("du -sB1 $DISKS/disk-%s/data", node->name)) / 1e6;
+    return measure(text("du -sB1 \"$DISKS\"/disk-%s/data", node->name)) / 1e6;
 }
 
 static void operator_rest(void) {
@@ -334,8 +334,8 @@ static void node_withdraw(const struct node *node) {
 /* Start a node with a cold cache, and return the seconds per gigabyte of its
  * logs that it has needed to be a replica of all its partitions. */
 static double node_bring_up(struct node *node) {
-    shell("for log in $DISKS/disk-%s/data/*.log; do [ ! -e $log ] ||"
-          " dd if=$log iflag=nocache count=0 status=none; done",
+    shell("for log in \"$DISKS\"/disk-%s/data/*.log; do [ ! -e \"$log\" ] ||"
+          " dd if=\"$log\" iflag=nocache count=0 status=none; done",
           node->name);
     int64_t started_at = now_ms();
     node_spawn(node);
@@ -362,7 +362,7 @@ static double event_run(enum event event, struct node *node) {
         node_stop(node);
         break;
     case EVENT_JOIN:
-        MUST("rm -rf $DISKS/disk-%s/data", node->name);
+        MUST("rm -rf \"$DISKS\"/disk-%s/data", node->name);
         break;
     case EVENT_DECOMMISSION:
         http_expect(a->port, text("DELETE /_nodes/delete/%s", node->name), "",
@@ -440,7 +440,7 @@ static void cluster_fill(double megabytes) {
     for (char name = 'a'; name < 'a' + NODES; name++) {
         struct node *node = node_named(name);
         node->flags =
-            text("%s -dataPath $DISKS/disk-%c/data", node->flags, name);
+            text("%s -dataPath \"$DISKS\"/disk-%c/data", node->flags, name);
     }
     cluster_add("abc");
     is_in_service[0] = is_in_service[1] = is_in_service[2] = true;
