@@ -16,6 +16,9 @@ set -u
 cd "$(dirname "$0")/.." || exit 1
 DATA=$(pwd -P)/data
 NODES="node1 node2 node3"
+DEFAULT_PORT=8000
+requested_port=${PORT-}
+PORT=$(cat data/port 2>/dev/null) || PORT=$DEFAULT_PORT
 
 # Ignore the user's .curlrc and proxy settings.
 curl() { command curl -q --silent --noproxy '*' --max-time 10 "$@"; }
@@ -62,7 +65,7 @@ port_is_free() {
 
 # A process ID may have passed to another program, so we also look for the data
 # directory in the command line. Linux has that in /proc, and other systems have
-# ps. In a chroot neither may work, and we must trust the process ID.
+# ps. In a chroot neither may work, and we look at the peer port instead.
 is_running() {
     [ -s "data/$1.pid" ] || return 1
     if [ -d /proc/self ]; then
@@ -70,7 +73,7 @@ is_running() {
     elif ps -p $$ >/dev/null 2>&1; then
         ps -ww -p "$(pid "$1")" -o args= | grep -qF "$DATA/$1"
     else
-        kill -0 "$(pid "$1")" 2>/dev/null
+        kill -0 "$(pid "$1")" 2>/dev/null && ! port_is_free "$(peer_port "$1")"
     fi
 }
 
@@ -83,15 +86,15 @@ any_is_running() {
     return 1
 }
 
-# Check PORT, or set it. The ports cannot change while any process is running.
+# Set PORT for a start. The ports cannot change while any process is running.
 choose_ports() {
     if any_is_running; then
-        current=$(cat data/port) || exit 1
-        [ "${PORT:=$current}" = "$current" ] ||
-            fail "The cluster runs with PORT=$current. Run \`make stop\` to change that."
+        [ "${requested_port:-$PORT}" = "$PORT" ] ||
+            fail "The cluster runs with PORT=$PORT. Run \`make stop\` to change that."
         return
     fi
-    case ${PORT:=8000} in
+    PORT=${requested_port:-$DEFAULT_PORT}
+    case $PORT in
     0* | *[!0-9]* | ??????*) ;;
     *) [ "$PORT" -ge 1024 ] && [ "$PORT" -le 64000 ] && return ;;
     esac
@@ -208,7 +211,6 @@ stop() {
 
 # Print the status that the first responding node reports, without the chains.
 status() {
-    PORT=$(cat data/port 2>/dev/null)
     for node in $NODES; do
         is_running "$node" || continue
         json=$(curl --fail "$(url "$node")/_cluster_status") || continue
