@@ -18,8 +18,8 @@ if [ $$ != 1 ]; then
         nft pgrep socat haproxy nginx promtool ccache chromium || exit 1
     isolate="unshare -rnmpf --kill-child --mount-proc"
     if ! error=$($isolate ip link add switch type bridge 2>&1); then
-        echo "Skipped: this user cannot create namespaces ($error)."
-        exit 0
+        echo "This user cannot create namespaces ($error). Run the check as root."
+        exit 1
     fi
     exec $isolate env -i PATH="/run/bin:/usr/local/bin:$PATH" HOME=/run TMPDIR=/run \
         test/readme.sh
@@ -29,7 +29,7 @@ trap 'exit 1' INT TERM
 # We work on a copy of the project in a private /run.
 mount -t tmpfs none /run && ip link set lo up && mkdir /run/bin || exit 1
 cp -r --preserve=timestamps Makefile README.md ./*.[ch] estoraje test bench \
-    .ci .ops /run
+    .ci .ops /run || exit 1
 cp "$(command -v etcd)" "$(command -v etcdctl)" /run/bin || exit 1
 cd /run || exit 1
 

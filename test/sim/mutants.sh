@@ -13,7 +13,7 @@ mutant() {
     echo "$2"
     shift 2
     for edit in "$@"; do
-        sed -i.old "$edit" "$file"
+        sed -i.old "$edit" "$file" || exit 1
         if cmp -s "$file" "$file.old"; then
             echo "This edit in mutants.list no longer applies: $edit" >&2
             exit 1
@@ -25,7 +25,7 @@ mutant() {
 if [ "$1" = --plant ]; then
     wanted=$2
     file=$3
-    cp estoraje.c "$file"
+    cp estoraje.c "$file" || exit 1
     . test/sim/mutants.list
     echo "mutants.list has no mutant named $wanted." >&2
     exit 1
@@ -33,7 +33,8 @@ fi
 
 # Every rule of the server must have a mutant with its name.
 names=$(sed -n 's/^mutant \([^ ]*\).*/\1/p; s/.* \([A-Z]*\) RULE:.*/\L\1/p' \
-    test/sim/mutants.list estoraje.c | sort -u | grep -Ex "${ONLY:-.*}")
+    test/sim/mutants.list estoraje.c | sort -u | grep -Ex "${ONLY:-.*}") ||
+    { echo "No mutant matches ONLY=${ONLY-}." >&2 && exit 1; }
 missed=0
 for name in $names; do
     story=$(grep -lx "> without $name" test/stories/*.txt | head -n 1)
