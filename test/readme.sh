@@ -175,6 +175,12 @@ run make start
 eventually page_shows "$complete"
 kill $browser
 
+# There are no containers here, so we see only that the names exist.
+step "The file and the service that the commands for Docker name"
+block estoraje 2 | sed -n 's/.* compose -f \(.*\) kill /\1 /p' >docker
+read -r file service <docker
+run grep -x "  $service:" "$file"
+
 step "The API"
 run prints "$(block API | grep -v '^\$ ')" sh -ec "$(block API | sed -n 's/^\$ //p')"
 
