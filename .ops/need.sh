@@ -122,7 +122,7 @@ fetch() {
     sync --file-system $WORK &&
         publish lib ! -type d -name 'lib*.so*' &&
         publish include -type f -name '*.h' &&
-        publish bin -type f -path '*bin/*' &&
+        publish bin -type f -regex '.*/s?bin/[^/]*' &&
         rm -r $WORK
 }
 
