@@ -23,25 +23,16 @@ PORT=$(cat data/port 2>/dev/null) || PORT=$DEFAULT_PORT
 # Ignore the user's .curlrc and proxy settings.
 curl() { command curl -q --silent --noproxy '*' --max-time 10 "$@"; }
 
-fail() {
-    echo "$1" >&2
-    exit 1
-}
+fail() { echo "$1" >&2; exit 1; }
 
 port() {
     case $1 in
     etcd) echo $((PORT + 1379)) ;;
-    *) echo $((PORT + ${1#node} - 1)) ;;
+    node*) echo $((PORT + ${1#node} - 1)) ;;
     esac
 }
 
-peer_port() {
-    case $1 in
-    etcd) echo $((PORT + 1380)) ;;
-    *) echo $((PORT + 1000 + ${1#node} - 1)) ;;
-    esac
-}
-
+peer_port() { [ "$1" = etcd ] && echo $((PORT + 1380)) || echo $(($(port "$1") + 1000)); }
 url() { echo "http://127.0.0.1:$(port "$1")"; }
 pid() { cat "data/$1.pid" 2>/dev/null; }
 
@@ -223,8 +214,5 @@ status() {
 
 case ${1-} in
 start | status | stop) "$1" ;;
-*)
-    echo "Usage: $0 start|stop|status" >&2
-    exit 2
-    ;;
+*) fail "Usage: $0 start|stop|status" ;;
 esac

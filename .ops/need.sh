@@ -1,10 +1,11 @@
 #!/bin/sh
 # Make sure that the commands and C headers that a make target needs exist.
 #
-# Usage: need.sh [--fetch] REQUIREMENT...
+# Usage: need.sh [--fetch] REQUIREMENT[:PACKAGE]...
 #
-# A REQUIREMENT is a command, or a header if it ends in ".h". If one is missing,
-# the script says how to install it, and exits with status 1.
+# A REQUIREMENT is a command, or a header if it ends in ".h". PACKAGE is its
+# Debian package, if that has another name. If anything is missing, the script
+# says how to install it, and exits with status 1.
 #
 # With --fetch, it first tries to get the missing ones from apt. It only unpacks
 # them into build/tools, where the Makefile finds them. That needs no privileges,
@@ -12,7 +13,7 @@
 # it is merely unpacked, and curl, which users type themselves. We install those
 # two in the system, and only if we are root.
 #
-# shellcheck disable=SC2046,SC2086 # Lists of names are split into words.
+# shellcheck disable=SC2086 # Lists of packages are split into words.
 set -u
 cd "$(dirname "$0")/.." || exit 1
 TOOLS=build/tools
@@ -25,57 +26,27 @@ is_available() {
     esac >/dev/null 2>&1
 }
 
+# list_missing REQUIREMENT[:PACKAGE]...: Print the missing packages in one line.
 list_missing() {
-    for requirement in "$@"; do
-        is_available "$requirement" || echo "$requirement"
-    done | xargs
+    for pair in "$@"; do
+        is_available "${pair%%:*}" || echo "${pair#*:}"
+    done | sed 's/^cc$/gcc/' | sort -u | xargs
 }
 
-# list_packages SYSTEM REQUIREMENT...
-# Most packages are named after their command.
-list_packages() {
-    system=$1
-    shift
-    for requirement in "$@"; do
-        case $system:$requirement in
-        *:cc) echo gcc ;;
-        debian:stdio.h) echo libc6-dev ;;
-        debian:cmocka.h) echo libcmocka-dev libcmocka0 ;;
-        debian:fuse3/*) echo libfuse3-dev ;;
-        debian:sanitizer/*) echo libclang-rt-dev ;;
-        debian:musl-gcc) echo musl-tools ;;
-        debian:etcd) echo etcd-server ;;
-        debian:etcdctl) echo etcd-client ;;
-        debian:ip | debian:tc) echo iproute2 ;;
-        fedora:stdio.h) echo glibc-devel ;;
-        fedora:cmocka.h) echo libcmocka-devel libasan libubsan ;;
-        fedora:fuse3/*) echo fuse3-devel ;;
-        fedora:sanitizer/*) echo compiler-rt ;;
-        fedora:clang-format) echo clang-tools-extra ;;
-        fedora:ip | fedora:tc) echo iproute iproute-tc ;;
-        *:etcdctl) echo etcd ;;
-        *:mkfs.ext4) echo e2fsprogs ;;
-        *:nft) echo nftables ;;
-        *:pgrep) echo procps ;;
-        *:promtool) echo prometheus ;;
-        *) echo "$requirement" ;;
-        esac
-    done | sort -u | xargs
-}
-
-exit_with_instructions() {
-    echo "These are required but missing: $missing"
+# print_instructions PACKAGES
+print_instructions() {
+    echo "These are required but missing: $1"
+    renamed=$(echo "$1" | sed 's/etcd-[a-z]*/etcd/g; s/libc6-dev/glibc-devel/
+        s/cmocka-dev/cmocka-devel libasan libubsan/; s/iproute2/iproute-tc/')
     if [ "$(uname)" != Darwin ]; then
-        echo "On Debian or Ubuntu, run as root:" \
-            "apt-get install $(list_packages debian $missing)"
-        echo "On Fedora, run as root: dnf install $(list_packages fedora $missing)"
+        echo "On Debian or Ubuntu, run as root: apt-get install $1"
+        echo "On Fedora, run as root: dnf install $renamed"
     elif ! is_available stdio.h; then
         echo "To get a compiler, run: xcode-select --install"
     else
-        echo "With Homebrew, run: brew install $(list_packages brew $missing)"
+        echo "With Homebrew, run: brew install $renamed"
     fi
-    exit 1
-} >&2
+}
 
 # install_in_system PACKAGE...
 # An update fails if any one source is broken, so only the installation counts.
@@ -111,8 +82,8 @@ fetch() {
     # The hooks of an update write to /var, and on Ubuntu they start services.
     echo '#clear APT::Update;' >$WORK/apt.conf
     private_apt_get update
-    private_apt_get install -y --download-only --reinstall \
-        --no-install-recommends "$@" || return 1
+    private_apt_get install -y --download-only --no-install-recommends "$@" ||
+        return 1
     for package in "$WORK"/archives/*.deb; do
         dpkg-deb -x "$package" $WORK/root || return 1
     done
@@ -129,18 +100,17 @@ fetch() {
 # Another make may be fetching, so we look for what is missing once it is done.
 provide() {
     mkdir -p build && exec 9>$WORK.lock && flock 9 || return 1
-    basics=$(list_missing "$@" | grep -Eow 'g?cc|stdio.h|curl')
-    if [ -n "$basics" ]; then
-        install_in_system $(list_packages debian $basics) || return 1
-    fi
+    basics=$(list_missing "$@" | grep -Eow 'gcc|libc6-dev|curl')
+    [ -z "$basics" ] || install_in_system $basics || return 1
     tools=$(list_missing "$@")
-    [ -z "$tools" ] || fetch $(list_packages debian $tools)
+    [ -z "$tools" ] || fetch $tools
 }
 
 if [ "$1" = --fetch ]; then
     shift
-    [ -n "$(list_missing "$@")" ] || exit 0
-    is_available apt-get && provide "$@"
+    [ -n "$(list_missing "$@")" ] && is_available apt-get && provide "$@"
 fi
 missing=$(list_missing "$@")
-[ -z "$missing" ] || exit_with_instructions
+[ -n "$missing" ] || exit 0
+print_instructions "$missing" >&2
+exit 1

@@ -14,8 +14,9 @@ PATH=$PATH:/usr/sbin:/sbin
 
 if [ $$ != 1 ]; then
     # Some commands run with cron's PATH, so a tool in build/tools will not do.
-    PATH=/usr/bin:/bin:/usr/sbin:/sbin .ops/need.sh curl etcd etcdctl jq wrk ip \
-        nft pgrep socat haproxy nginx promtool ccache chromium || exit 1
+    PATH=/usr/bin:/bin:/usr/sbin:/sbin .ops/need.sh curl etcd:etcd-server jq wrk \
+        etcdctl:etcd-client ip:iproute2 nft:nftables pgrep:procps socat haproxy \
+        nginx promtool:prometheus ccache chromium || exit 1
     isolate="unshare -rnmpf --kill-child --mount-proc"
     if ! error=$($isolate ip link add switch type bridge 2>&1); then
         echo "This user cannot create namespaces ($error). Run the check as root."

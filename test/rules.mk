@@ -3,9 +3,11 @@
 # ---- Tests with real nodes.
 
 SANITIZE = -O1 -fsanitize=address,undefined -fno-sanitize-recover=all
-CMOCKA   = -idirafter build/tools/include -Lbuild/tools/lib -lcmocka
 HARNESS  = test/harness.c $(wildcard test/*.h) ring.c ring.h build/faults.so
-ANNOUNCE = @mkdir -p $(@D) && echo 'Compiling $@'
+ANNOUNCE = mkdir -p $(@D) && echo 'Compiling $@'
+
+# A fetched libcmocka.so is a broken link if the system has the library itself.
+CMOCKA = -idirafter build/tools/include -Lbuild/tools/lib -l:libcmocka.so.0
 
 # Each value of SANITIZE, such as -fsanitize=thread, gets a server of its own.
 SANITIZED := build/estoraje-$(firstword $(shell echo '$(CC) $(SANITIZE)' | cksum))
@@ -53,27 +55,25 @@ soak: build/test/soak
 tools:
 	@test -e /proc/self/fd || { echo 'The tests need Linux with /proc.' \
 	    'In a chroot, run: mount -t proc proc /proc'; exit 1; }
-	@$(NEED) cmocka.h etcd etcdctl jq wrk ip tc nft
+	@$(NEED) cmocka.h:libcmocka-dev etcd:etcd-server etcdctl:etcd-client \
+	    jq wrk ip:iproute2 tc:iproute2 nft:nftables
 plain-server: | tools
 	@$(MAKE) -sq estoraje || { echo 'Compiling estoraje' && $(MAKE) -s estoraje; }
 
 $(PROGRAMS) build/test/soak: build/%: %.c $(HARNESS) | tools
-	$(ANNOUNCE)
-	@$(COMPILE) -O0 -o $@ $(filter %.c,$^) $(CMOCKA)
+	@$(ANNOUNCE) && $(COMPILE) -O0 -o $@ $(filter %.c,$^) $(CMOCKA)
 $(CLUSTERS) build/test/soak: test/cluster.c | plain-server
 build/test/cluster_congestion build/test/cluster_network: test/network.c
 build/test/cluster_membership: | build/next-protocol
 build/faults.so: test/faults.c | tools
-	$(ANNOUNCE)
-	@$(COMPILE) -shared -fPIC -o $@ $< -ldl
+	@$(ANNOUNCE) && $(COMPILE) -shared -fPIC -o $@ $< -ldl
 $(SANITIZED): $(PROGRAM) | tools
-	$(ANNOUNCE)
-	@$(COMPILE) $(SANITIZE) -o $@ estoraje.c ring.c
+	@$(ANNOUNCE) && $(COMPILE) $(SANITIZE) -o $@ estoraje.c ring.c
 build/next-protocol: $(PROGRAM) | tools
-	$(ANNOUNCE)
-	@sed 's/define PROTOCOL_NUMBER/& 1 +/' $< | $(COMPILE) -O0 -I. -o $@ -xc - ring.c
+	@$(ANNOUNCE) && sed 's/define PROTOCOL_NUMBER/& 1 +/' $< | \
+	    $(COMPILE) -O0 -I. -o $@ -xc - ring.c
 build/slowdisk: bench/slowdisk.c
-	@CC='$(CC)' .ops/need.sh fuse3/fuse_opt.h mkfs.ext4
+	@CC='$(CC)' .ops/need.sh fuse3/fuse_opt.h:libfuse3-dev mkfs.ext4:e2fsprogs
 	mkdir -p build && $(COMPILE) -o $@ $< -lfuse3
 .PHONY: test test-floods test-elections soak tools plain-server
 
@@ -92,11 +92,9 @@ mutants: $(SIM)/sim
 	@test/sim/mutants.sh $<
 
 $(SIM)/sim: $(filter-out %/server.c,$(wildcard test/sim/*.[ch]))
-	$(ANNOUNCE)
-	@$(COMPILE) $(SIM_CHECKS) -rdynamic -o $@ $(filter %.c,$^) -ldl
+	@$(ANNOUNCE) && $(COMPILE) $(SIM_CHECKS) -rdynamic -o $@ $(filter %.c,$^) -ldl
 $(SIM)/server.so: $(PROGRAM) test/sim/server.[ch] test/sim/build.sh
-	$(ANNOUNCE)
-	@CC='$(CC)' test/sim/build.sh estoraje.c $(@D) -O2 $(SIM_CHECKS)
+	@$(ANNOUNCE) && CC='$(CC)' test/sim/build.sh estoraje.c $(@D) -O2 $(SIM_CHECKS)
 .PHONY: story stories sim mutants
 
 # ---- Other checks.
@@ -114,7 +112,7 @@ fuzz-%: build/fuzzer
 	    -print_funcs=0 -artifact_prefix=build/$@- build/$@ 2>build/$@.txt \
 	    && echo "$*: $$(tail -n 1 build/$@.txt)" || { tail -n 80 build/$@.txt; false; }
 build/fuzzer: test/fuzz.c $(PROGRAM)
-	@CC=clang .ops/need.sh clang sanitizer/asan_interface.h
+	@CC=clang .ops/need.sh clang sanitizer/asan_interface.h:libclang-rt-dev
 	mkdir -p build && clang $(ALWAYS) -g $(SANITIZE) -fsanitize=fuzzer \
 	    -fno-sanitize-coverage=trace-cmp -fno-zero-initialized-in-bss -o $@ $<
 .PHONY: test-readme check check-portable fuzz
