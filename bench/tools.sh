@@ -58,7 +58,8 @@ wait_for() {
 }
 
 stop_all() {
-    cat "$dir"/*.pid 2>/dev/null | xargs kill -s KILL 2>/dev/null || true
+    # shellcheck disable=SC2046 # Each process ID is a separate argument.
+    kill -s KILL $(cat "$dir"/*.pid 2>/dev/null) 2>/dev/null || true
     wait
     for disk in "$dir"/disk?; do
         ! mountpoint -q "$disk" || umount --lazy "$disk"
