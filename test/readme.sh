@@ -621,6 +621,11 @@ run prints intact enter a "estoraje-verify $backup"
 on a "cp -r $backup /root/bad; sed -i s/key1value/key1XXXXX/ /root/bad/*.log"
 on a '! estoraje-verify /root/bad'
 has_printed 'log is corrupt'
+
+# Under a name that is in no chain, the node would set that log aside, and start.
+on a 'sed -i s/^NAME=a/NAME=x/ /etc/default/estoraje; ! estoraje-verify /root/bad'
+has_printed 'log is corrupt'
+on a 'sed -i s/^NAME=x/NAME=a/ /etc/default/estoraje'
 on a 'rm /root/bad/07.log; ! estoraje-verify /root/bad'
 has_printed 'a log is missing'
 
@@ -790,21 +795,38 @@ corrupt() {
     on "$1" "sed -i s/key1$2/key1XXX/ /var/lib/estoraje/$log"
 }
 
-step "A log is corrupt"
+has_only_set_aside() {
+    prints "node $1 has set aside a corrupt log" \
+        enter a 'estoraje-check | tail -n +2 | cut -d ";" -f 1'
+}
+
+# The first corruption heals by itself. The second one finds the first file.
+ONE="A log is corrupt"
+step "$ONE"
+corrupt c zero
+on c 'systemctl start estoraje'
+eventually log_leads_to c "$ONE"
+eventually has_only_set_aside c
+eventually has_alert "alertname='EstorajeLogCorrupt',alertstate='firing'"
 corrupt c one
 on c 'systemctl start estoraje'
-eventually log_leads_to c "A log is corrupt"
-follow c "A log is corrupt" 1 "s/07.log/$log/"
+eventually has_logged c 'exists already'
+follow c "$ONE" 1 "s/07.log/$log/"
+eventually has_only_set_aside c
+follow c "$ONE" 2
 
+# Node a stops first, so it retires, and will set its log aside.
 ALL="All replicas of a log are corrupt"
 step "$ALL"
 corrupt "a b c" two
-follow "a b c" "$ALL" damage "s/07.log/$log/"
-has_printed '^[1-9][0-9]* bytes follow'
-on a "cp /var/lib/estoraje/$log $SHARED"
+follow "c b a" "$ALL" damage "s/07.log/$log/"
+has_printed '^[1-9][0-9]* bytes follow the damage in .*corrupt$'
+on a "cp /var/lib/estoraje/*.corrupt $SHARED/$log"
 on "a b c" "cp $SHARED/$log /root"
 follow "a b c" "$ALL" 1 "s/07.log/$log/"
 on "a b c" 'systemctl start estoraje'
+eventually has_only_set_aside a
+follow a "$ONE" 2
 expect_all_keys "a b c"
 run prints one curl -s 10.0.0.3:8000/key1
 
