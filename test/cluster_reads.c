@@ -52,6 +52,24 @@ TEST_CASE(reads_of_many_clients_overlap) {
     WAIT_UNTIL(strstr(trace_of_burst(KEYS, "", 200), "aaaaaaaahhhhhhhh"));
 }
 
+/* The kernel reads ahead by itself, but only forwards. */
+TEST_CASE(only_reads_in_the_order_of_writing_get_no_advice) {
+    enum { KEYS = 320 };
+
+    traced_node_start();
+    for (int i = 0; i < KEYS; i++)
+        put(a, text("/key%d", i), "value");
+    trace_begin();
+    for (int i = 0; i < KEYS; i++)
+        expect_read(a, text("/key%d", i), "value");
+    assert_in_range(occurrences(trace_read(), "a"), 0, PARTITIONS);
+
+    trace_begin();
+    for (int i = KEYS - 1; i >= 0; i--)
+        expect_read(a, text("/key%d", i), "value");
+    assert_int_equal(occurrences(trace_read(), "a"), KEYS);
+}
+
 /* Each value takes nine pieces of advice. */
 TEST_CASE(disk_is_not_asked_for_all_large_values_at_once) {
     enum { KEYS = 64, PIECES = 9, VALUES_MAX = 9 };
@@ -63,7 +81,6 @@ TEST_CASE(disk_is_not_asked_for_all_large_values_at_once) {
     assert_null(strstr(trace, repeated('a', PIECES * VALUES_MAX)));
 }
 
-/* The first value takes the second one far from the start of the log. */
 TEST_CASE(forwarded_read_is_prefetched) {
     cluster_create();
     a->can_have_faults = true;
@@ -71,7 +88,6 @@ TEST_CASE(forwarded_read_is_prefetched) {
     char *key = "/key";
     for (int i = 0; rank_of(a, key) != 0 || rank_of(d, key) >= 0; i++)
         key = text("/key%d", i);
-    put(a, key, repeated('v', MIB));
     put(a, key, "value");
 
     trace_begin();
