@@ -24,9 +24,9 @@ SOURCES  := $(filter-out test/soak.c,$(shell grep -l '^TEST_CASE' test/*.c))
 PROGRAMS := $(SOURCES:%.c=build/%)
 CLUSTERS := $(filter build/test/cluster_%,$(PROGRAMS))
 
-# These programs pass values of 16 MiB through clusters. Beside other programs,
-# a node can need over a second for one value, and would be evicted.
-FLOODS := build/test/cluster_congestion build/test/cluster_memory
+# These programs flood clusters with clients or with large values. Beside other
+# programs, a node can need over a second for one value, and would be evicted.
+FLOODS := $(addprefix build/test/cluster_,congestion memory overload)
 
 # The slow programs start first.
 SLOW  := $(filter-out $(FLOODS),$(CLUSTERS) build/test/storage)
@@ -37,7 +37,7 @@ test: ## Run the tests (or one program: make test-http ONLY='*chunk*')
 	@$(MAKE) -s -j2 $(SERVER) $(SLOW) $(QUICK)
 	@$(RUN) $(SLOW) sim $(QUICK)
 test-floods:
-	@echo 'The floods take about two minutes.'
+	@echo 'The floods take about five minutes.'
 	@$(MAKE) -s -j2 $(SERVER) $(FLOODS)
 	@JOBS=1 $(RUN) $(FLOODS)
 test-%: build/test/% $(SERVER)
