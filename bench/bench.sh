@@ -32,7 +32,7 @@ dir=
 . bench/disk.sh
 
 use_small_values() {
-    keys=10000
+    keys=5000
     value_bytes=1024
 }
 
@@ -42,7 +42,7 @@ use_small_values() {
 # therefore starts every store afresh, and runs each workload on it once.
 
 ROUNDS=5
-COLD_COPIES=90000 # The keys of the cold GETs, times the number of nodes.
+COLD_COPIES=75000 # The keys of the cold GETs, times the number of nodes.
 PAGE_BYTES=4096
 
 # record WORKLOAD: Keep the figures of the last run for the table.

@@ -156,7 +156,7 @@ finish_wrk() {
 
 # fill MODE: Write all keys, and do not leave the disk busy with them.
 fill() {
-    launch_wrk wrk "$1" 256 "$TIMEOUT" 1
+    launch_wrk wrk "$1" 600 "$TIMEOUT" 1
     finish wrk
     sync --file-system "$dir"
 }
