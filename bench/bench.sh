@@ -42,7 +42,7 @@ use_small_values() {
 # therefore starts every store afresh, and runs each workload on it once.
 
 ROUNDS=5
-COLD_COPIES=75000 # The keys of the cold GETs, times the number of nodes.
+COLD_KEYS=50000
 PAGE_BYTES=4096
 
 # record WORKLOAD: Keep the figures of the last run for the table.
@@ -100,15 +100,16 @@ begin_store() {
 # fast as a PUT, so the PUTs tell us how many keys will last for a run.
 measure_estoraje() {
     begin_store "estoraje, $1, -sync $2"
-    nodes=${1% *}
-    start_estoraje "$nodes" "$2"
-    measure_get_and_put '1 KiB'
-    put_requests=$requests
-    [ "$round" != 1 ] || check
-    if [ "$2" = always ]; then
-        keys=$((COLD_COPIES / nodes))
-        [ $keys -ge $((2 * put_requests)) ] || keys=$((2 * put_requests))
+    start_estoraje "${1% *}" "$2"
+    if [ "$2" = second ]; then
         fill fill
+        run PUT 64
+        record 'PUT, 1 KiB'
+    else
+        measure_get_and_put '1 KiB'
+        keys=$((2 * requests > COLD_KEYS ? 2 * requests : COLD_KEYS))
+        fill fill
+        [ "$round" != 1 ] || check
         measure_cold_get
         measure_delete
         keys=64
