@@ -16,13 +16,7 @@ ulimit -Sn 1024
 
 # Old sanitizers crash at random under the address space randomization of
 # recent kernels, so turn it off where that is allowed.
-without_aslr() {
-    if setarch "$(uname -m)" -R true 2>/dev/null; then
-        setarch "$(uname -m)" -R "$@"
-    else
-        "$@"
-    fi
-}
+without_aslr=$(setarch -R echo setarch -R 2>/dev/null)
 
 # The simulation has a low priority, because the other tests run in real time.
 simulate() {
@@ -60,7 +54,7 @@ run() {
     if [ "$1" = sim ]; then
         simulate >"$result.log" 2>&1
     else
-        without_aslr "$1" >"$result.log" 2>&1
+        $without_aslr "$1" >"$result.log" 2>&1
     fi
     code=$?
     seconds=$(($(date +%s) - started))
