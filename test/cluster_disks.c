@@ -130,7 +130,7 @@ TEST_CASE(damage_to_any_field_of_a_header_heals) {
 TEST_CASE(chain_with_a_corrupt_log_and_a_backup_serves_nothing) {
     cluster_start("ab");
     put(a, "/key", "old-value");
-    MUST("cp -R b backup");
+    MUST("mkdir backup && cp b/*.log b/view backup");
     put(a, "/key", "new-value");
     etcd_kill();
     node_stop(a);
