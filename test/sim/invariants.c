@@ -61,13 +61,15 @@ static void note_repair(struct machine *m, int partition,
         m->damage[partition] = DAMAGE_NONE;
 }
 
-/* A new commit may put any other node in the wrong. */
+/* A new commit may put any other node in the wrong. But until a chain has its
+ * first floor, it commits only markers, and may lose them (founding rule). */
 static void check_partition(int partition) {
     struct replica_state state = this_machine->server->replica(partition);
+    bool has_floor = newest.chains[partition].floor > 0;
 
     note_repair(this_machine, partition, &state);
     check_replica(this_machine, partition, state);
-    if (state.committed <= committed[partition])
+    if (!has_floor || state.committed <= committed[partition])
         return;
     committed[partition] = state.committed;
     active_epochs[partition] = MAX(active_epochs[partition], state.epoch);
