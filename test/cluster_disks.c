@@ -228,3 +228,24 @@ TEST_CASE(full_disk_is_named_until_it_has_space) {
     assert_int_equal(node_logged(a, "node c is full"), 1);
     assert_int_equal(node_logged(a, "node c no longer causes 507"), 1);
 }
+
+/* Node c cannot catch up, so its log is of no use. It must get that space back
+ * although it cannot even write the header of an empty log. */
+TEST_CASE(learner_without_any_space_empties_its_log) {
+    cluster_create();
+    c->can_have_faults = true;
+    cluster_add("abc");
+    put(a, "/key", "precious");
+    char *log = log_with(c, "precious");
+
+    kill(c->pid, SIGSTOP);
+    WAIT_UNTIL(status_chains_with(a, c) == 0);
+    node_fault(c, "no-space", true);
+    kill(c->pid, SIGCONT);
+    WAIT_UNTIL(shell("test -s %s.log", log) != 0);
+
+    node_fault(c, "no-space", false);
+    node_restart(c);
+    cluster_settle();
+    expect_read(c, "/key", "precious");
+}
