@@ -203,7 +203,6 @@ struct node *node_new(const char *name) {
 
     *node = (struct node){.name = strdup(name), .prefix = "", .flags = ""};
     node->port = port_reserve();
-    node->peer_port = port_reserve();
     return node;
 }
 
@@ -225,9 +224,9 @@ void node_spawn(struct node *node) {
             text("env LD_PRELOAD=./faults.so FAULTS=\"$SANDBOX/%s\"", name);
     }
     node->pid = process_start("exec >%s 2>&1; exec %s %s \"$ESTORAJE\" -name %s"
-                              " -port %d -peerPort %d -dataPath %s %s",
+                              " -port %d -dataPath %s %s",
                               log, preload, node->prefix, name, node->port,
-                              node->peer_port, name, node->flags);
+                              name, node->flags);
 }
 
 static bool node_is_ready(const struct node *node) {

@@ -118,13 +118,12 @@ int process_wait(pid_t pid);
 struct node {
     const char *name; /* The data directory is NAME, and the log NAME.log. */
     int port;
-    int peer_port;
     const char *host; /* An IPv4 address, or NULL for 127.0.0.1. */
     pid_t pid;        /* It is 0 once the test has seen the process end. */
 
     /* These are shell text, which a test may set before it starts the node. */
     const char *prefix;   /* Before the program: "env A=b", "unshare -r". */
-    const char *flags;    /* After -name, -port, -peerPort and -dataPath. */
+    const char *flags;    /* After -name, -port and -dataPath. */
     bool can_have_faults; /* Preload faults.c, so that node_fault() works. */
 };
 
