@@ -11,6 +11,7 @@
 #include <arpa/inet.h>
 #include <assert.h>
 #include <fcntl.h>
+#include <fnmatch.h>
 #include <netinet/tcp.h>
 #include <poll.h>
 #include <sys/param.h>
@@ -255,7 +256,7 @@ static int node_end(struct node *node, int signal_number) {
     int code = process_wait(node->pid);
 
     node->pid = 0;
-    bool is_orderly = code <= 3 || code == 128 + signal_number;
+    bool is_orderly = code <= 2 || code == 128 + signal_number;
     EXPECT(is_orderly, "node %s crashed with exit code %d", node->name, code);
     EXPECT(node_logged(node, "Sanitizer") == 0,
            "a sanitizer has reported an error in node %s", node->name);
@@ -299,13 +300,6 @@ double node_metric(const struct node *node, const char *name) {
 
     EXPECT(found != NULL, "node %s has no metric %s", node->name, name);
     return atof(found + strlen(label));
-}
-
-const char *log_after_start(const char *log) {
-    const char *newline = strchr(log, '\n');
-    const char *phrase = strstr(log, " is starting");
-
-    return phrase != NULL && phrase < newline ? newline + 1 : log;
 }
 
 void node_fault(const struct node *node, const char *fault, bool is_on) {
@@ -602,6 +596,22 @@ void test_register(struct test test) {
     tests[test_count++] = test;
 }
 
+/* etcd refuses to start if a variable and a flag set the same option, and curl
+ * would send requests for 127.0.0.1 to a proxy. */
+static void environment_clean(void) {
+    const char *unwanted = "@(ETCD_*|ETCDCTL_*|*_PROXY|*_proxy)";
+
+    for (size_t i = 0; environ[i] != NULL;) {
+        char *name = strndup(environ[i], strcspn(environ[i], "="));
+
+        if (fnmatch(unwanted, name, FNM_EXTMATCH) == 0)
+            unsetenv(name);
+        else
+            i++;
+        free(name);
+    }
+}
+
 int main(void) {
     const char *server = setting("ESTORAJE", "./estoraje");
     char *absolute = realpath(server, NULL);
@@ -610,6 +620,7 @@ int main(void) {
         perror(server);
         return 1;
     }
+    environment_clean();
     setenv("ESTORAJE", absolute, true);
     faults_library = realpath("build/faults.so", NULL);
 

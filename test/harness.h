@@ -12,6 +12,9 @@
  *     ONLY       a pattern with * and ? that selects tests by name
  *     KEEP       if it is not empty, the sandboxes are kept
  *
+ * Variables that configure etcd, etcdctl or a proxy are removed from the
+ * environment, so the user's settings cannot affect a test.
+ *
  * Test programs are short-lived, so they free memory only where a loop would
  * otherwise use a lot of it. cmocka's assertions work only in the main thread.
  * Other threads may use the helpers and the HTTP client, which never assert.
@@ -113,6 +116,9 @@ int process_wait(pid_t pid);
 /* Run a shell command, and return its exit code. */
 #define shell(...) process_wait(process_start(__VA_ARGS__))
 
+/* Run a shell command that must succeed. */
+#define MUST(...) assert_int_equal(shell(__VA_ARGS__), 0)
+
 /* ---- Nodes */
 
 struct node {
@@ -155,9 +161,6 @@ int node_logged(const struct node *node, const char *part);
 
 /* Return the value of the metric estoraje_NAME, which must exist. */
 double node_metric(const struct node *node, const char *name);
-
-/* Return a log without its first line, if that says that a node is starting. */
-const char *log_after_start(const char *log);
 
 /* Switch one of the faults that faults.c lists on or off, at any time. */
 void node_fault(const struct node *node, const char *fault, bool is_on);
