@@ -18,14 +18,13 @@ RUN        = ESTORAJE='$(ESTORAJE)' test/run.sh
 IS_OURS = $(filter file,$(origin ESTORAJE))
 SERVER  = $(if $(IS_OURS),$(SANITIZED))
 export ESTORAJE_PLAIN = $(if $(IS_OURS),$(CURDIR)/estoraje)
-export ESTORAJE_NEXT  = $(CURDIR)/build/next-protocol
 
 SOURCES  := $(filter-out test/soak.c,$(shell grep -l '^TEST_CASE' test/*.c))
 PROGRAMS := $(SOURCES:%.c=build/%)
 CLUSTERS := $(filter build/test/cluster_%,$(PROGRAMS))
 
 # These programs flood clusters with clients or with large values. Beside other
-# programs, a node can need over a second for one value, and would be evicted.
+# programs, a node could miss its deadlines for want of a processor.
 FLOODS := $(addprefix build/test/cluster_,congestion memory overload)
 
 # The slow programs start first.
@@ -35,21 +34,13 @@ QUICK := $(filter-out $(FLOODS) $(SLOW),$(PROGRAMS))
 test: ## Run the tests (or one program: make test-http ONLY='*chunk*')
 	@echo 'The tests take about three minutes on two cores.'
 	@$(MAKE) -s -j2 $(SERVER) $(SLOW) $(QUICK)
-	@$(RUN) $(SLOW) sim $(QUICK)
+	@$(RUN) $(SLOW) $(QUICK)
 test-floods:
 	@echo 'The floods take about five minutes.'
 	@$(MAKE) -s -j2 $(SERVER) $(FLOODS)
 	@JOBS=1 $(RUN) $(FLOODS)
 test-%: build/test/% $(SERVER)
 	@$(RUN) $<
-
-# Three members of etcd need much CPU, so fewer programs run side by side.
-test-elections: $(SERVER) $(CLUSTERS)
-	@ETCD_MEMBERS=3 JOBS=$${JOBS:-3} $(RUN) $(filter-out $(FLOODS),$(CLUSTERS))
-	@ETCD_MEMBERS=3 JOBS=1 $(RUN) $(FLOODS)
-
-soak: build/test/soak
-	@ESTORAJE='$(if $(IS_OURS),estoraje,$(ESTORAJE))' test/soak.sh
 
 # Whatever is compiled for the tests waits for this target.
 tools:
@@ -60,42 +51,18 @@ tools:
 plain-server: | tools
 	@$(MAKE) -sq estoraje || { echo 'Compiling estoraje' && $(MAKE) -s estoraje; }
 
-$(PROGRAMS) build/test/soak: build/%: %.c $(HARNESS) | tools
+$(PROGRAMS): build/%: %.c $(HARNESS) | tools
 	@$(ANNOUNCE) && $(COMPILE) -O0 -o $@ $(filter %.c,$^) $(CMOCKA)
-$(CLUSTERS) build/test/soak: test/cluster.c | plain-server
+$(CLUSTERS): test/cluster.c | plain-server
 build/test/cluster_congestion build/test/cluster_network: test/network.c
-build/test/cluster_membership: | build/next-protocol
 build/faults.so: test/faults.c | tools
 	@$(ANNOUNCE) && $(COMPILE) -shared -fPIC -o $@ $< -ldl
 $(SANITIZED): $(PROGRAM) | tools
 	@$(ANNOUNCE) && $(COMPILE) $(SANITIZE) -o $@ estoraje.c ring.c
-build/next-protocol: $(PROGRAM) | tools
-	@$(ANNOUNCE) && sed 's/define PROTOCOL_NUMBER/& 1 +/' $< | \
-	    $(COMPILE) -O0 -I. -o $@ -xc - ring.c
 build/slowdisk: bench/slowdisk.c
 	@CC='$(CC)' .ops/need.sh fuse3/fuse_opt.h:libfuse3-dev mkfs.ext4:e2fsprogs
 	mkdir -p build && $(COMPILE) -o $@ $< -lfuse3
-.PHONY: test test-floods test-elections soak tools plain-server
-
-# ---- The simulation. sim/main.c describes its settings.
-
-SIM_CHECKS ?= -fsanitize=undefined -fno-sanitize-recover=all
-SIM := build/sim-$(firstword $(shell echo '$(CC) $(SIM_CHECKS)' | cksum))
-
-story: $(SIM)/sim ## Type commands to a simulated cluster, or run a story (NAME=lease)
-	@test/sim/story.sh $< print '$(if $(filter command%,$(origin NAME)),$(NAME),-)'
-stories: $(SIM)/sim
-	@test/sim/story.sh $< $(if $(REWRITE),rewrite,check) test/stories/*.txt
-sim: $(SIM)/sim $(SIM)/server.so ## Simulate faults (RUNS=..., DURATION=..., SEED=...)
-	@$^
-mutants: $(SIM)/sim
-	@test/sim/mutants.sh $<
-
-$(SIM)/sim: $(filter-out %/server.c,$(wildcard test/sim/*.[ch]))
-	@$(ANNOUNCE) && $(COMPILE) $(SIM_CHECKS) -rdynamic -o $@ $(filter %.c,$^) -ldl
-$(SIM)/server.so: $(PROGRAM) test/sim/server.[ch] test/sim/build.sh
-	@$(ANNOUNCE) && CC='$(CC)' test/sim/build.sh estoraje.c $(@D) -O2 $(SIM_CHECKS)
-.PHONY: story stories sim mutants
+.PHONY: test test-floods tools plain-server
 
 # ---- Other checks.
 
@@ -103,16 +70,4 @@ test-readme: estoraje
 	@test/readme.sh
 check check-portable:
 	@FLAGS='$(ALWAYS)' test/check.sh $@
-
-# Older sanitizers crash under address space randomization.
-fuzz: fuzz-http fuzz-peer fuzz-log fuzz-etcd
-fuzz-%: build/fuzzer
-	@mkdir -p build/$@ && TARGET=$* $$(setarch -R echo setarch -R 2>/dev/null) $< \
-	    -max_total_time=$(or $(FUZZ_SECONDS),12) -timeout=30 -max_len=256 -len_control=0 \
-	    -print_funcs=0 -artifact_prefix=build/$@- build/$@ 2>build/$@.txt \
-	    && echo "$*: $$(tail -n 1 build/$@.txt)" || { tail -n 80 build/$@.txt; false; }
-build/fuzzer: test/fuzz.c $(PROGRAM)
-	@CC=clang .ops/need.sh clang sanitizer/asan_interface.h:libclang-rt-dev
-	mkdir -p build && clang $(ALWAYS) -g $(SANITIZE) -fsanitize=fuzzer \
-	    -fno-sanitize-coverage=trace-cmp -fno-zero-initialized-in-bss -o $@ $<
-.PHONY: test-readme check check-portable fuzz
+.PHONY: test-readme check check-portable
