@@ -1,24 +1,21 @@
 #!/bin/sh
 # Run one etcd and three nodes on this machine (make start, stop and status).
 #
-#     Process   Clients   Peers
-#     node1     8000      9000
-#     node2     8001      9001
-#     node3     8002      9002
-#     etcd      9379      9380
-#
-# If PORT is set, it replaces 8000, and all other ports move by as much. The file
-# data/port has the PORT with which the running processes were started.
+# The nodes listen on ports 8000 to 8002, and etcd on 9379 and 9380. If PORT is
+# set, it replaces 8000, and all other ports move by as much. The file data/port
+# has the PORT with which the running processes were started.
 #
 # Each process keeps its data in data/NAME, its log in data/NAME.log and its
 # process ID in data/NAME.pid. The argument of most functions is such a NAME.
+#
+# shellcheck disable=SC2046,SC2086 # Lists of names and IDs are split into words.
 set -u
 cd "$(dirname "$0")/.." || exit 1
-DATA=$(pwd -P)/data
+CHECKOUT=$(pwd -P)
 NODES="node1 node2 node3"
 DEFAULT_PORT=8000
 requested_port=${PORT-}
-PORT=$(cat data/port 2>/dev/null) || PORT=$DEFAULT_PORT
+PORT=$(cat data/port 2>/dev/null) || PORT=${requested_port:-$DEFAULT_PORT}
 
 # Ignore the user's .curlrc and proxy settings.
 curl() { command curl -q --silent --noproxy '*' --max-time 10 "$@"; }
@@ -28,13 +25,12 @@ fail() { echo "$1" >&2; exit 1; }
 port() {
     case $1 in
     etcd) echo $((PORT + 1379)) ;;
+    etcd-peers) echo $((PORT + 1380)) ;;
     node*) echo $((PORT + ${1#node} - 1)) ;;
     esac
 }
 
-peer_port() { [ "$1" = etcd ] && echo $((PORT + 1380)) || echo $(($(port "$1") + 1000)); }
 url() { echo "http://127.0.0.1:$(port "$1")"; }
-pid() { cat "data/$1.pid" 2>/dev/null; }
 
 # wait_until SECONDS COMMAND...
 wait_until() {
@@ -54,20 +50,26 @@ port_is_free() {
     [ $? = 7 ]
 }
 
-# A process ID may have passed to another program, so we also look for the data
-# directory in the command line. Linux has that in /proc, and other systems have
-# ps. In a chroot neither may work, and we look at the peer port instead.
-is_running() {
-    [ -s "data/$1.pid" ] || return 1
-    if [ -d /proc/self ]; then
-        grep -qsF "$DATA/$1" "/proc/$(pid "$1")/cmdline"
-    elif ps -p $$ >/dev/null 2>&1; then
-        ps -ww -p "$(pid "$1")" -o args= | grep -qF "$DATA/$1"
-    else
-        kill -0 "$(pid "$1")" 2>/dev/null && ! port_is_free "$(peer_port "$1")"
+# Print the ID of a process, or nothing if it is not running.
+#
+# We avoid the file with the ID, because a user may have deleted data/, and the
+# ID may have passed to another program. Instead, our processes hold the checkout
+# open as descriptor 9, and /proc shows its current path even after a rename.
+# Without /proc, we believe the file as long as the process's port is in use.
+pid() {
+    if [ ! -d /proc/self ]; then
+        id=$(cat "data/$1.pid" 2>/dev/null) && kill -0 "$id" 2>/dev/null &&
+            ! port_is_free "$(port "$1")" && echo "$id"
+        return
     fi
+    grep -lsF "data/$1" /proc/[0-9]*/cmdline | cut -d / -f 3 | while read -r id; do
+        case $(readlink "/proc/$id/fd/9") in
+        "$CHECKOUT" | "$CHECKOUT (deleted)") echo "$id" ;;
+        esac
+    done
 }
 
+is_running() { [ -n "$(pid "$1")" ]; }
 has_stopped() { ! is_running "$1"; }
 
 any_is_running() {
@@ -96,22 +98,19 @@ choose_ports() {
 check_ports() {
     for name in $NODES etcd; do
         is_running "$name" && continue
-        for number in "$(port "$name")" "$(peer_port "$name")"; do
-            wait_until 2 port_is_free "$number" ||
-                fail "Another program has port $number. To move all ports, run:\
- make start PORT=$((PORT + 10))"
-        done
+        wait_until 2 port_is_free "$(port "$name")" ||
+            fail "Another program has port $(port "$name"). To move all ports,\
+ run: make start PORT=$((PORT + 10))"
     done
 }
 
-# terminate NAME...
+# terminate NAME...: SIGCONT lets a frozen process act on SIGTERM.
 terminate() {
     for name in "$@"; do
-        has_stopped "$name" || kill "$(pid "$name")" || has_stopped "$name" ||
-            fail "Cannot stop $name, which is process $(pid "$name")."
-    done
+        kill -s TERM $(pid "$name") && kill -s CONT $(pid "$name")
+    done 2>/dev/null
     for name in "$@"; do
-        wait_until 20 has_stopped "$name" || kill -9 "$(pid "$name")"
+        wait_until 20 has_stopped "$name" || kill -s KILL $(pid "$name")
         wait_until 10 has_stopped "$name" ||
             fail "$name, which is process $(pid "$name"), does not stop."
         rm -f "data/$name.pid"
@@ -122,7 +121,6 @@ terminate() {
 # Stop the processes that this run of the script has started, and exit.
 give_up() {
     echo "$1" >&2
-    # shellcheck disable=SC2086 # Each name is a separate argument.
     terminate $started
     exit 1
 }
@@ -135,7 +133,7 @@ launch() {
     shift
     has_stopped "$name" || return 0
     setsid=$(command -v setsid) || set -m
-    $setsid "$@" </dev/null >>"data/$name.log" 2>&1 &
+    $setsid "$@" </dev/null 9<. >>"data/$name.log" 2>&1 &
     echo $! >"data/$name.pid"
     set +m
     started="$started $name"
@@ -147,35 +145,50 @@ is_ready() {
     curl --fail -o /dev/null "$(url "$1")/$path" && is_running "$1"
 }
 
-is_ready_or_gone() { is_ready "$1" || ! kill -0 "$(pid "$1")" 2>/dev/null; }
-
-wait_until_ready() {
-    wait_until 60 is_ready_or_gone "$1" && is_ready "$1" && return
-    give_up "$1 did not become ready. The last lines of data/$1.log are:
-$(tail -n 5 "data/$1.log")"
+# A node is ready as soon as it reaches a quorum. But the cluster survives the
+# loss of a node only when all three have joined, and have links to each other.
+is_settled() {
+    json=$(curl "$(url "$1")/_cluster_status" | tr -d ' \n')
+    echo "$json" | grep -q '"moving":false' || return 1
+    for other in $NODES; do
+        echo "$json" | grep -q "\"$other\"[^}]*\"reachable\":true" || return 1
+    done
 }
 
-# etcd would obey the user's ETCD_* and proxy variables, so it gets none of
-# them. Before version 3.5, it needs to be told that it may run on ARM.
+holds_or_has_exited() { "$1" "$2" || ! kill -0 "$(cat "data/$2.pid")" 2>/dev/null; }
+
+# await CONDITION NAME...
+await() {
+    condition=$1
+    shift
+    for name in "$@"; do
+        wait_until 60 holds_or_has_exited "$condition" "$name"
+        "$condition" "$name" ||
+            give_up "$name did not become ready. The last lines of data/$name.log are:
+$(tail -n 5 "data/$name.log")"
+    done
+}
+
 start() {
+    # If a user has deleted data/, the nodes exit, but etcd goes on with its view.
+    [ -d data/etcd ] || terminate $NODES etcd
     choose_ports
     check_ports
     mkdir -p data && echo "$PORT" >data/port || exit 1
     started=
+
+    # etcd would obey the user's ETCD_* and proxy variables, so it gets none of
+    # them. Before version 3.5, it needs to be told that it may run on ARM.
     launch etcd env -i PATH="$PATH" ETCD_UNSUPPORTED_ARCH=arm64 etcd \
-        --data-dir "$DATA/etcd" --auto-compaction-retention 1 \
-        --listen-client-urls "$(url etcd)" \
-        --advertise-client-urls "$(url etcd)" \
-        --listen-peer-urls "http://127.0.0.1:$(peer_port etcd)"
-    wait_until_ready etcd
+        --data-dir data/etcd --listen-peer-urls "$(url etcd-peers)" \
+        --listen-client-urls "$(url etcd)" --advertise-client-urls "$(url etcd)"
+    await is_ready etcd
     for node in $NODES; do
         launch "$node" ./estoraje -name "$node" -etcd "$(url etcd)" \
-            -port "$(port "$node")" -peerPort "$(peer_port "$node")" \
-            -dataPath "$DATA/$node"
+            -port "$(port "$node")" -dataPath "data/$node"
     done
-    for node in $NODES; do
-        wait_until_ready "$node"
-    done
+    await is_ready $NODES
+    await is_settled $NODES
     curl --fail --retry 3 -T .ops/ring.html -H 'Content-Type: text/html' \
         "$(url node1)/ring" ||
         fail "The nodes run, but cannot store the ring page. See data/node1.log."
@@ -188,24 +201,25 @@ Three nodes are ready on localhost, ports $PORT, $(port node2) and $(port node3)
 END
 }
 
-# The nodes need etcd while they stop, so etcd goes last.
 stop() {
-    if ! any_is_running; then
-        echo "No process with its data in $DATA is running."
-        return
+    if any_is_running; then
+        terminate $NODES etcd
+        echo "The cluster has stopped."
+        [ ! -d data/etcd ] || echo "Its data remains in data/."
+    elif port_is_free "$(port etcd)"; then
+        echo "No cluster of this checkout is running."
+    else
+        fail "Nothing was stopped. A process has etcd's port, $(port etcd), but it\
+ may belong to another checkout or user."
     fi
-    # shellcheck disable=SC2086 # Each name is a separate argument.
-    terminate $NODES
-    terminate etcd
-    echo "The cluster has stopped. Its data remains in data/."
 }
 
-# Print the status that the first responding node reports, without the chains.
+# Print the status that the first responding node reports, without the partitions.
 status() {
     for node in $NODES; do
         is_running "$node" || continue
         json=$(curl --fail "$(url "$node")/_cluster_status") || continue
-        echo "$json" | tr -d '\n' | sed 's/, *"chains".*/}/' |
+        echo "$json" | tr -d ' \n' | sed 's/,"partitions".*/}/' |
             awk '{ gsub(/[{]"name"/, "\n  &"); print }'
         return
     done
