@@ -6,19 +6,18 @@
 -- slower than the server, so the modes that are measured check only statuses
 -- and the total size. The mode "check" compares every byte.
 --
--- The script exits with 1 after any error, unless the mode only counts errors.
--- Its last line of output is REQUESTS REQUESTS_PER_SECOND P99 MAX ERRORS,
--- with the latencies in milliseconds.
+-- The script exits with 1 after any error. Otherwise, its last line of output
+-- has the requests per second, the p99 in milliseconds, and the requests in all.
 
 local function fail(message)
     print(message)
     os.exit(1)
 end
 
-local function format(method, path, body, header)
+local function format(method, path, body)
     local length = body and "Content-Length: " .. #body .. "\r\n" or ""
     return method .. " " .. path .. " HTTP/1.1\r\nHost: bench\r\n" .. length
-        .. (header or "") .. "\r\n" .. (body or "")
+        .. "\r\n" .. (body or "")
 end
 
 -- Keys are numbered from 1. Each value begins with the path of its key.
@@ -26,13 +25,7 @@ local function path_of(key) return string.format("/bench-%08d", key) end
 local function value_of(key) return path_of(key) .. padding end
 local function get(key) return format("GET", path_of(key)) end
 local function put(key) return format("PUT", path_of(key), value_of(key)) end
-local function delete(key) return format("DELETE", path_of(key)) end
-local function wait(key) return format("GET", "/none" .. key .. "?wait=60") end
-
-local function put_expiring(key)
-    local header = "TTL: " .. os.getenv("EXPIRES_AT") - os.time() .. "\r\n"
-    return format("PUT", "/expiring-" .. key, value_of(key), header)
-end
+local function mixed(key) return math.random(10) == 1 and put(key) or get(key) end
 
 local new_keys = 0
 local function put_new(key)
@@ -51,7 +44,6 @@ end
 local function etcd(op, body) return format("POST", "/v3/kv/" .. op, body) end
 local function etcd_get(key) return etcd("range", json_key(key)) end
 local function etcd_put(key) return etcd("put", json_pair(key)) end
-local function etcd_delete(key) return etcd("deleterange", json_key(key)) end
 
 -- etcd is filled much sooner if each transaction writes a group of keys.
 local GROUP = 100
@@ -65,23 +57,6 @@ end
 
 local function at_random(make_request)
     function request() return make_request(math.random(key_count)) end
-end
-
--- Give each request another key, or report 0 requests if the keys run out.
-local function in_order(make_request)
-    local key = thread_index + 1
-
-    function request()
-        key = key + url_count -- Each URL has one thread.
-        if key <= key_count then return make_request(key) end
-        io.write("0\n")
-        os.exit(0)
-    end
-end
-
--- etcd answers 200 even if the key did not exist.
-local function check_deleted(_, _, body)
-    if not body:find('"deleted":"1"') then fail("a delete got " .. body) end
 end
 
 -- Send one request for each key, in pipelined batches, and then exit.
@@ -114,9 +89,8 @@ local function check()
         return is_write and put(key) or get(key)
     end
     function response(status, _, body)
-        local expected = is_write and "204" or "200" .. value_of(key)
+        local expected = is_write and "200" or "200" .. value_of(key)
         if status .. body == expected then return end
-        if status >= 500 and counts_errors then return end
         fail(path_of(key) .. " got " .. status .. " " .. body:sub(1, 100))
     end
 end
@@ -124,18 +98,13 @@ end
 local MODES = {
     GET = { at_random, get, reads_values = true },
     PUT = { at_random, put },
-    DELETE = { in_order, delete },
+    mixed = { at_random, mixed },
+    new = { at_random, put_new },
     fill = { once_each, put },
-    fill_expiring = { once_each, put_expiring },
+    check = { check },
     etcd_GET = { at_random, etcd_get, reads_values = true },
     etcd_PUT = { at_random, etcd_put },
-    etcd_DELETE = { in_order, etcd_delete, response = check_deleted },
     etcd_fill = { once_each, etcd_put_group, group = GROUP },
-    check = { check },
-    light = { check, counts_errors = true, delay_ms = 20 },
-    flood = { at_random, put_new, counts_errors = true },
-    waiting = { at_random, wait, is_silent = true },
-    idle = { at_random, get, is_silent = true, delay_ms = 3600 * 1000 },
 }
 
 -- wrk calls setup() and done() in one Lua state, and init() in each thread's.
@@ -159,26 +128,18 @@ function init(args)
     local mode = MODES[mode_name]
     local send, make_request = unpack(mode)
     key_count = math.ceil(key_count / (mode.group or 1))
-    counts_errors, response = mode.counts_errors, mode.response
     send(make_request)
-    if mode.delay_ms then function delay() return mode.delay_ms end end
 end
 
 function done(summary, latency)
     local mode, requests = MODES[threads[1]:get("mode_name")], summary.requests
     local has_values = summary.bytes >= requests * #threads[1]:get("padding")
-    local errors = 0
 
     for kind, count in pairs(summary.errors) do
-        errors = errors + count
-        if errors > 0 and not mode.counts_errors then
-            fail(kind .. " errors: " .. count)
-        end
+        if count > 0 then fail(kind .. " errors: " .. count) end
     end
     if mode[1] == once_each then fail("not all keys were written in time") end
-    if mode.is_silent and requests > 0 then fail("a client did not wait") end
-    if not mode.is_silent and requests == 0 then fail("no response came") end
+    if requests == 0 then fail("no response came") end
     if mode.reads_values and not has_values then fail("values are missing") end
-    print(requests, requests / summary.duration * 1e6,
-        latency:percentile(99) / 1000, latency.max / 1000, errors)
+    print(requests / summary.duration * 1e6, latency:percentile(99) / 1000, requests)
 end

@@ -1,10 +1,8 @@
 # shellcheck shell=sh disable=SC2034,SC2154 # bench.sh shares our variables.
 # The tools with which bench.sh starts servers, runs wrk and measures.
 #
-# Server N listens on PORT+N, and on PORT+100+N for its peers. Each running
-# process has a file NAME.pid in $dir, so that stop_all can always find it.
-
-MIB=1048576
+# Server N listens on PORT+N. Each running process has a file NAME.pid in $dir,
+# so that stop_all can always find it.
 
 # fail MESSAGE: The signal ends the script even if we are in a subshell.
 fail() {
@@ -16,8 +14,7 @@ fail() {
 calculate() { awk "BEGIN { printf \"%.3f\n\", ($1) }"; }
 url() { echo "http://127.0.0.1:$((PORT + $1))"; }
 http() { curl -q --silent --fail --noproxy '*' --max-time "$TIMEOUT" "$@"; }
-metric() { http "$(url 1)/_metrics" | grep -Po "^estoraje_$1 \K.*"; }
-metric_is() { test "$(metric "$1" || fail "node 1 reports no $1")" "$2" "$3"; }
+pid() { cat "$dir/$1.pid"; }
 
 # timed COMMAND...: Run a command, and set $seconds to the time that it took.
 timed() {
@@ -38,7 +35,7 @@ launch() {
 
 # finish NAME [SIGNAL]: Wait for a process to exit, and fail if it has failed.
 finish() {
-    pid=$(cat "$dir/$1.pid")
+    pid=$(pid "$1")
     [ $# = 1 ] || kill -s "$2" "$pid" 2>/dev/null || true
     wait "$pid" || fail "$1 failed: $(tail -n 3 "$dir/$1.out")"
     rm "$dir/$1.pid"
@@ -61,9 +58,7 @@ stop_all() {
     # shellcheck disable=SC2046 # Each process ID is a separate argument.
     kill -s KILL $(cat "$dir"/*.pid 2>/dev/null) 2>/dev/null || true
     wait
-    for disk in "$dir"/disk?; do
-        ! mountpoint -q "$disk" || umount --lazy "$disk"
-    done
+    ! mountpoint -q "$dir/disk" || umount --lazy "$dir/disk"
     rm -rf "$dir"/*.pid "$dir"/server*
 }
 
@@ -79,108 +74,103 @@ clean_up() {
 
 # The kernel lists ports in hexadecimal, and the state 0A means "listening".
 check_ports() {
-    [ "$PORT" -le 65335 ] || fail "PORT=$PORT is too high; the limit is 65335"
     taken=$(grep -hPos ':\K\w{4}(?= \S+ 0A )' /proc/net/tcp*) || true
     for hex in $taken; do
-        if [ $((0x$hex > PORT && 0x$hex < PORT + 200)) = 1 ]; then
-            fail "port $((0x$hex)) is in use; set PORT to move our 200 ports"
+        if [ $((0x$hex > PORT && 0x$hex < PORT + 10)) = 1 ]; then
+            fail "port $((0x$hex)) is in use; set PORT to move our ten ports"
         fi
     done
 }
 
-# await_servers FIRST LAST PATH: Wait for these, and make them the $urls.
+# await_servers FIRST LAST COMMAND: Wait until the command succeeds with each
+# server's URL, and make those the $urls.
 await_servers() {
     urls=$(for n in $(seq "$1" "$2"); do url "$n"; done)
     for server in $urls; do
-        wait_for http "$server$3"
+        wait_for "$3" "$server"
     done
 }
 
-# start_etcd MEMBERS: They are the servers from 51 on.
+is_healthy() { http "$1/health"; }
+
+# start_etcd MEMBERS: They are the servers from 4 on, and use three ports more
+# for each other. etcd would obey the user's ETCD_* variables, so it gets none.
 start_etcd() {
-    members=$(seq 51 $((50 + $1)))
-    peers=$(for n in $members; do echo "$n=$(url $((100 + n)))"; done)
+    members=$(seq 4 $((3 + $1)))
+    peers=$(for n in $members; do echo "$n=$(url $((n + 3)))"; done | paste -s -d ,)
     for n in $members; do
-        launch "server$n" env ETCD_UNSUPPORTED_ARCH=arm64 etcd \
-            --name "$n" --data-dir "$dir/server$n" \
+        launch "server$n" env -i PATH="$PATH" ETCD_UNSUPPORTED_ARCH=arm64 etcd \
+            --name "$n" --data-dir "$dir/server$n" --initial-cluster "$peers" \
             --listen-client-urls "$(url "$n")" \
             --advertise-client-urls "$(url "$n")" \
-            --listen-peer-urls "$(url $((100 + n)))" \
-            --initial-advertise-peer-urls "$(url $((100 + n)))" \
-            --initial-cluster "$(echo "$peers" | paste -s -d ,)"
+            --listen-peer-urls "$(url $((n + 3)))" \
+            --initial-advertise-peer-urls "$(url $((n + 3)))"
     done
-    await_servers 51 $((50 + $1)) /health
+    await_servers 4 $((3 + $1)) is_healthy
 }
 
-launch_node() {
-    # shellcheck disable=SC2086 # $flags is a list.
-    launch "server$1" "$ESTORAJE" -name "node$1" -dataPath "$dir/server$1" \
-        -port $((PORT + $1)) -peerPort $((PORT + 100 + $1)) $flags
+# A node is settled when it serves, and says that all $nodes have joined.
+is_settled() {
+    http "$1/_ready" &&
+        [ "$(http "$1/_cluster_status" | grep -o '"Ready"' | wc -l)" = "$nodes" ]
 }
 
-# grow FIRST LAST: Start these nodes, and wait until no partition moves.
-grow() {
+# start_nodes FIRST LAST: Start these nodes, and wait until all are settled.
+start_nodes() {
+    nodes=$2
     for n in $(seq "$1" "$2"); do
-        launch_node "$n"
+        # shellcheck disable=SC2086 # $flags is a list.
+        launch "server$n" "$ESTORAJE" -name "node$n" -dataPath "$dir/server$n" \
+            -port $((PORT + n)) $flags
     done
-    await_servers 1 "$2" /_ready
-    wait_for metric_is moving_partitions -eq 0
+    await_servers 1 "$2" is_settled
 }
 
-# start_estoraje NODES SYNC: A single node is standalone.
+# start_estoraje NODES [SYNC]: A single node is standalone.
 start_estoraje() {
-    flags="-sync $2"
+    stop_all
+    flags="-sync ${2:-always}"
     if [ "$1" -gt 1 ]; then
         start_etcd 1
         flags="$flags -etcd $urls"
     fi
-    grow 1 "$1"
+    start_nodes 1 "$1"
 }
 
-# ---- Load. It uses $keys keys with values of $value_bytes.
+# ---- Load. It goes to the $urls, and uses $keys keys with $value_bytes each.
 
-# launch_wrk NAME MODE CONNECTIONS SECONDS [THREADS]
-# shellcheck disable=SC2086 # $urls is a list. By default, each gets a thread.
+# launch_wrk MODE CONNECTIONS SECONDS THREADS
 launch_wrk() {
-    launch "$1" wrk -c "$3" -d "$4" -t "${5:-$(echo $urls | wc -w)}" \
-        --timeout 30 -s bench/load.lua "${urls%%[[:space:]]*}" \
-        -- "$2" "$keys" "$value_bytes" $urls
+    # shellcheck disable=SC2086 # $urls is a list.
+    launch wrk wrk -c "$2" -d "$3" -t "$4" --timeout 30 -s bench/load.lua \
+        "${urls%%[[:space:]]*}" -- "$1" "$keys" "$value_bytes" $urls
 }
 
-# finish_wrk NAME [SIGNAL]
-finish_wrk() {
-    finish "$@"
-    tail -n 1 "$dir/$1.out" >"$dir/result"
-    read -r requests rate p99 slowest errors <"$dir/result"
-}
-
-# fill MODE: Write all keys, and do not leave the disk busy with them.
+# fill KEYS VALUE_BYTES [MODE_PREFIX]
+# Write all keys, and do not leave the disk busy with them.
 fill() {
-    launch_wrk wrk "$1" 600 "$TIMEOUT" 1
+    keys=$1
+    value_bytes=$2
+    launch_wrk "${3-}fill" $((value_bytes > 4096 ? 4 : 256)) "$TIMEOUT" 1
     finish wrk
     sync --file-system "$dir"
 }
 
 # Compare every byte of the responses for a second.
 check() {
-    launch_wrk wrk check 12 1 12
+    launch_wrk check 12 1 12
     finish wrk
 }
 
-# read_proc FILE: Print that file of each server's directory in /proc.
-read_proc() {
-    cat "$dir"/server*.pid 2>/dev/null | sed "s|.*|/proc/&/$1|" | xargs -r cat
-}
-
-# Print the CPU time that all servers have used, in microseconds.
-cpu_time() {
-    read_proc stat | awk -v hz="$(getconf CLK_TCK)" '{ ticks += $14 + $15 }
-        END { printf "%.0f", ticks * 1e6 / hz }'
-}
-
-# Print the bytes that all servers have read from a disk, not from the cache.
-bytes_read() {
-    read_proc io | awk '/^read_bytes/ { sum += $2 } END { printf "%.0f", sum }'
+# run MODE CONNECTIONS [COMMAND]: Run wrk once, and the command meanwhile. Each
+# URL gets a thread, if there are enough connections. Set $rate, $p99 and $requests.
+run() {
+    threads=$(echo "$urls" | wc -w)
+    launch_wrk "$1" "$2" "$DURATION" $((threads < $2 ? threads : $2))
+    [ $# = 2 ] || "$3"
+    finish wrk
+    tail -n 1 "$dir/wrk.out" >"$dir/result"
+    read -r rate p99 requests <"$dir/result"
 }
 
 # Remove the nodes' logs from the page cache. They must have been synced.
@@ -188,21 +178,4 @@ drop_logs() {
     for log in "$dir"/server*/*.log; do
         dd if="$log" iflag=nocache count=0 status=none
     done
-}
-
-# Every node logs the views that it sees, so we count each line only once.
-count_removals() {
-    grep -hEo 'view [0-9]+: [^ ]+ (is evicted|retires for)' \
-        "$dir"/server*.out | sort -u | wc -l
-}
-
-# run MODE CONNECTIONS [COMMAND]: Run wrk once, and the command meanwhile. Set
-# the variables of finish_wrk, and $cpu to the microseconds per request.
-run() {
-    before=$(cpu_time)
-    launch_wrk wrk "$1" "$2" "$DURATION"
-    [ $# = 2 ] || "$3"
-    finish_wrk wrk
-    [ "$requests" != 0 ] || return 0
-    cpu=$(calculate "($(cpu_time) - $before) / $requests")
 }
