@@ -16,8 +16,14 @@
  *     no-space         a write fails with ENOSPC, although the disk has space
  *     fast-clock       both clocks run 60 times as fast, and stay ahead later
  *     future-clock     the time of day is an hour later
+ *     past-clock       the time of day is two minutes earlier
+ *     traced-reads     the file $FAULTS.trace gets an "a" for each advice to
+ *                      prefetch, and an "r" for each read
  *
  * A call that hangs creates the file $FAULTS.NAME.met.
+ *
+ * The nodes of a cluster must agree on the time. So both clocks of every node
+ * are also ahead by one second for each byte of the file $SANDBOX/time-passed.
  */
 #define _GNU_SOURCE    /* For RTLD_NEXT. */
 #undef _FORTIFY_SOURCE /* It would define functions in the headers. */
@@ -43,6 +49,7 @@
 #define SLOW_READ_US 10000
 #define CLOCK_SPEED  60
 #define HOUR_SECONDS 3600
+#define PAST_SECONDS 120
 #define SECOND_US    1000000
 
 /* Call the function of libc that `name` replaces. */
@@ -128,7 +135,24 @@ int fdatasync(int fd) {
     return fsync(fd);
 }
 
-/* A program that asks for 64-bit offsets calls these two by these names. */
+static void trace_add(const char *letter) {
+    char path[PATH_MAX];
+
+    if (!is_on("traced-reads"))
+        return;
+    snprintf(path, sizeof path, "%s.trace", getenv("FAULTS"));
+    FILE *trace = fopen(path, "a");
+    fputs(letter, trace);
+    fclose(trace);
+}
+
+/* A program that asks for 64-bit offsets calls these three by these names. */
+int posix_fadvise64(int fd, off64_t offset, off64_t len, int advice) {
+    if (advice == POSIX_FADV_WILLNEED)
+        trace_add("a");
+    return REAL(posix_fadvise64)(fd, offset, len, advice);
+}
+
 ssize_t pwrite64(int fd, const void *data, size_t len, off64_t offset) {
     if (is_on("failing-write"))
         return failure(EIO);
@@ -145,6 +169,7 @@ ssize_t pread64(int fd, void *data, size_t len, off64_t offset) {
     if (is_on("slow-read"))
         usleep((useconds_t)MAX(SLOW_READ_US, len / BYTES_PER_US));
     hang_if("hanging-read");
+    trace_add("r");
     return REAL(pread64)(fd, data, len, offset);
 }
 
@@ -172,14 +197,29 @@ static int64_t fast_clock_lead_us(void) {
     return result;
 }
 
+/* Return how far the test has put the clocks of all nodes ahead. */
+static time_t passed_seconds(void) {
+    char path[PATH_MAX];
+    struct stat info;
+    int saved_errno = errno;
+
+    snprintf(path, sizeof path, "%s/time-passed", getenv("SANDBOX"));
+    bool exists = stat(path, &info) == 0;
+    errno = saved_errno;
+    return exists ? info.st_size : 0;
+}
+
 int clock_gettime(clockid_t id, struct timespec *now) {
     if (REAL(clock_gettime)(id, now) < 0)
         return -1;
     int64_t us = microseconds(*now) + fast_clock_lead_us();
 
     *now = (struct timespec){us / SECOND_US, us % SECOND_US * 1000};
+    now->tv_sec += passed_seconds();
     if (id == CLOCK_REALTIME && is_on("future-clock"))
         now->tv_sec += HOUR_SECONDS;
+    if (id == CLOCK_REALTIME && is_on("past-clock"))
+        now->tv_sec -= PAST_SECONDS;
     return 0;
 }
 
