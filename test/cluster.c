@@ -3,151 +3,79 @@
  *
  * Each key of the load has one client, which makes one request at a time and
  * never writes the same value twice. So the client knows what a read must
- * return: the latest value that it has written or read. There are two
- * exceptions. A write whose outcome is unknown may take effect once, at any
- * time. And in a test of accept-loss, a value may come back once if the write
- * that replaced it may have been lost.
+ * return: the latest value that it has written or read. The only exception is a
+ * write whose outcome is unknown, which may take effect once, at any time.
  */
 #include "cluster.h"
 
 #include <pthread.h>
+#include <sys/param.h>
+
+#define ALL_NAMES "abcdef"
 
 /* ---- etcd */
 
-struct member etcd[3];
-int etcd_count;
+struct etcd etcd;
 const char *etcd_host = "127.0.0.1";
 
 static void etcd_create(void) {
-    const char *setting = getenv("ETCD_MEMBERS");
-    const char *members = "";
-
-    etcd_count = setting != NULL ? atoi(setting) : 1;
-    EXPECT(etcd_count == 1 || etcd_count == 3, "ETCD_MEMBERS must be 1 or 3");
-    for (int i = 0; i < etcd_count; i++) {
-        etcd[i] = (struct member){.name = text("etcd%d", i)};
-        etcd[i].port = port_reserve();
-        etcd[i].peer_port = port_reserve();
-        members = text("%s,%s=http://127.0.0.1:%d", members, etcd[i].name,
-                       etcd[i].peer_port);
-    }
-    for (struct member *m = etcd; m < etcd + etcd_count; m++)
-        m->flags = text("--name %s --data-dir %s --initial-cluster %s"
-                        " --initial-advertise-peer-urls http://127.0.0.1:%d",
-                        m->name, m->name, members + strlen(","), m->peer_port);
+    etcd = (struct etcd){0};
+    etcd.port = port_reserve();
+    etcd.peer_port = port_reserve();
+    etcd.flags = text("--name etcd --data-dir etcd"
+                      " --initial-cluster etcd=http://127.0.0.1:%d"
+                      " --initial-advertise-peer-urls http://127.0.0.1:%d",
+                      etcd.peer_port, etcd.peer_port);
 }
 
-char *etcd_urls(const char *host) {
-    char *urls = text("http://%s:%d", host, etcd[0].port);
-
-    for (int i = 1; i < etcd_count; i++)
-        urls = text("%s,http://%s:%d", urls, host, etcd[i].port);
-    return urls;
+static bool etcd_is_healthy(void) {
+    EXPECT(process_is_running(etcd.pid), "%s", "etcd has exited");
+    return http_status(etcd.port, "GET /health", NULL) == 200;
 }
 
-/* A short election lets a single member start sooner. Three members keep etcd's
- * default, so that they still have no leader when an eviction is due. */
-static void member_spawn(struct member *m) {
-    char *url = text("http://%s:%d", etcd_host, m->port);
-
-    m->pid = process_start(
-        "exec etcd %s --listen-client-urls %s --advertise-client-urls %s"
-        " --listen-peer-urls http://127.0.0.1:%d --election-timeout %d"
-        " --logger zap --log-level error >>%s.log 2>&1",
-        m->flags, url, url, m->peer_port, etcd_count == 1 ? 500 : 1000,
-        m->name);
-}
-
-static bool member_is_healthy(const struct member *member) {
-    EXPECT(process_is_running(member->pid), "%s has exited", member->name);
-    return http_status(member->port, "GET /health", NULL) == 200;
-}
-
-static bool member_is_leader(const struct member *member) {
-    char *metrics = http(member->port, "GET /metrics", "", NULL).body;
-
-    return strstr(metrics, "\netcd_server_is_leader 1") != NULL;
-}
-
-static void member_kill(struct member *member) {
-    if (member->pid == 0)
-        return;
-    kill(member->pid, SIGKILL);
-    process_wait(member->pid);
-    member->pid = 0;
-}
-
+/* A short election lets etcd start sooner. */
 void etcd_start(void) {
-    for (int i = 0; i < etcd_count; i++) {
-        if (etcd[i].pid == 0)
-            member_spawn(&etcd[i]);
-    }
-    for (int i = 0; i < etcd_count; i++)
-        WAIT_UNTIL(member_is_healthy(&etcd[i]));
+    char *url = text("http://%s:%d", etcd_host, etcd.port);
+
+    etcd.pid = process_start(
+        "exec etcd %s --listen-client-urls %s --advertise-client-urls %s"
+        " --listen-peer-urls http://127.0.0.1:%d --heartbeat-interval 50"
+        " --election-timeout 250 --logger zap --log-level error"
+        " >>etcd.log 2>&1",
+        etcd.flags, url, url, etcd.peer_port);
+    WAIT_UNTIL(etcd_is_healthy());
 }
 
 void etcd_kill(void) {
-    for (int i = 0; i < etcd_count; i++)
-        member_kill(&etcd[i]);
-}
-
-/* Ask the members in turn, until one of them is the leader. */
-static struct member *etcd_leader(void) {
-    int i = 0;
-
-    WAIT_UNTIL(member_is_leader(&etcd[++i % etcd_count]));
-    return &etcd[i % etcd_count];
-}
-
-void etcd_kill_leader(void) {
-    if (etcd_count == 1)
-        return;
-    etcd_start();
-    member_kill(etcd_leader());
+    kill(etcd.pid, SIGKILL);
+    process_wait(etcd.pid);
+    etcd.pid = 0;
 }
 
 char *etcdctl(const char *arguments) {
-    MUST("etcdctl --endpoints 127.0.0.1:%d %s >etcdctl.out 2>etcdctl.log",
-         etcd_leader()->port, arguments);
+    MUST("exec >etcdctl.out 2>etcdctl.log;"
+         " etcdctl --endpoints 127.0.0.1:%d %s",
+         etcd.port, arguments);
     return file_read("etcdctl.out", NULL);
 }
 
 /* ---- The cluster */
 
-struct node *a, *b, *c, *d, *e;
+struct node *a, *b, *c, *d, *e, *f;
 
 static void load_reset(void);
 
 struct node *node_named(char name) {
-    struct node *nodes[] = {a, b, c, d, e};
+    struct node *nodes[] = {a, b, c, d, e, f};
 
     return nodes[name - 'a'];
-}
-
-void node_limit_disk(struct node *node, int megabytes) {
-    const char *name = node->name;
-
-    MUST("mkdir %s", name);
-    if (shell("unshare -rm mount -t tmpfs none %s 2>mount.log", name) != 0)
-        test_skip("this system does not allow `unshare -rm mount`");
-    node->prefix = text("%s unshare -rm sh -c 'mount -t tmpfs -o size=%dm"
-                        " none %s && exec \"$@\"' sh",
-                        node->prefix, megabytes, name);
-}
-
-size_t node_peak_memory_bytes(const struct node *node) {
-    char *status = file_read(text("/proc/%d/status", (int)node->pid), NULL);
-    char *peak = strstr(status, "VmHWM:");
-
-    assert_non_null(peak);
-    return strtoul(peak + strlen("VmHWM:"), NULL, 10) * 1024;
 }
 
 /* Return the names of the nodes that are running. */
 static char *running_names(void) {
     char *names = text("%s", "");
 
-    for (const char *name = "abcde"; *name != '\0'; name++) {
+    for (const char *name = ALL_NAMES; *name != '\0'; name++) {
         if (node_named(*name)->pid != 0)
             names = text("%s%c", names, *name);
     }
@@ -155,21 +83,49 @@ static char *running_names(void) {
 }
 
 void cluster_create(void) {
+    struct node **nodes[] = {&a, &b, &c, &d, &e, &f};
+
     load_reset();
     etcd_create();
     etcd_start();
-    a = node_new("a");
-    b = node_new("b");
-    c = node_new("c");
-    d = node_new("d");
-    e = node_new("e");
-    a->flags = text("-etcd %s", etcd_urls("127.0.0.1"));
-    b->flags = c->flags = d->flags = e->flags = a->flags;
+    for (size_t i = 0; i < COUNT(nodes); i++) {
+        struct node *node = node_new(text("%c", ALL_NAMES[i]));
+
+        node->flags = text("-etcd http://127.0.0.1:%d", etcd.port);
+        node->can_have_faults = true;
+        *nodes[i] = node;
+    }
 }
 
 void cluster_spawn(const char *names) {
     for (const char *name = names; *name != '\0'; name++)
         node_spawn(node_named(*name));
+}
+
+bool cluster_is_settled(void) {
+    char *names = running_names();
+    int count = (int)strlen(names);
+
+    for (const char *name = names; *name != '\0'; name++) {
+        const struct node *node = node_named(*name);
+
+        EXPECT(process_is_running(node->pid), "node %c has exited", *name);
+        if (!is_ready(node))
+            return false;
+        char *status = json_get(node, "/_cluster_status");
+        if (strstr(status, "\"moving\":false") == NULL)
+            return false;
+        if (occurrences(status, "\"status\":") != count)
+            return false;
+        if (occurrences(status, "\"reachable\":true") != count)
+            return false;
+    }
+    return true;
+}
+
+void cluster_settle(void) {
+    /* The extra sleep leaves the processor to the nodes. */
+    WAIT_UNTIL((sleep_ms(50), cluster_is_settled()));
 }
 
 void cluster_add(const char *names) {
@@ -189,75 +145,125 @@ void cluster_kill(const char *names) {
         node_kill(node_named(*name));
 }
 
-static char *status_of(const struct node *asked) {
-    return http(asked->port, "GET /_cluster_status", "", NULL).body;
+/* faults.c reads the file time-passed. Each step is too short for a link to
+ * time out, and a request after it wakes each node. So a busy machine just
+ * makes the time pass more slowly. */
+void cluster_pass_time(int seconds) {
+    enum { STEP_MS = 15 };
+    char *names = running_names();
+    FILE *passed = fopen("time-passed", "a");
+
+    for (int i = 0; i < seconds; i++) {
+        fputc('.', passed);
+        fflush(passed);
+        for (const char *name = names; *name != '\0'; name++)
+            assert_true(is_listening(node_named(*name)));
+        sleep_ms(STEP_MS);
+    }
+    fclose(passed);
+}
+
+/* ---- Looking at a node */
+
+bool is_ready(const struct node *node) {
+    return http_status(node->port, "GET /_ready", NULL) == 200;
+}
+
+bool is_listening(const struct node *node) {
+    return http_status(node->port, "GET /_health", NULL) == 200;
+}
+
+char *json_get(const struct node *asked, const char *path) {
+    char *json = http(asked->port, text("GET %s", path), "", NULL).body;
+    char *end = json;
+
+    for (const char *next = json; *next != '\0'; next++) {
+        if (*next != ' ' && *next != '\n')
+            *end++ = *next;
+    }
+    *end = '\0';
+    return json;
 }
 
 bool status_has(const struct node *asked, const char *part) {
-    return strstr(status_of(asked), part) != NULL;
+    return strstr(json_get(asked, "/_cluster_status"), part) != NULL;
 }
 
-long status_view(const struct node *asked) {
-    char *view = strstr(status_of(asked), "\"view\":");
-
-    return view != NULL ? atol(view + strlen("\"view\":")) : 0;
+void await_unreachable(const struct node *asked, int count) {
+    WAIT_UNTIL(
+        (sleep_ms(20), node_metric(asked, "unreachable_nodes") == count));
 }
 
-int status_chains_with(const struct node *asked, const struct node *replica) {
-    char *chains = strstr(status_of(asked), "chains");
+/* Return how many of the named nodes are replicas of a key. */
+static size_t replicas_among(const struct node *asked, const char *key,
+                             const char *names) {
+    char *replicas = json_get(asked, text("/_nodes%s", key));
+    size_t count = 0;
 
-    EXPECT(chains != NULL, "node %s has no status", asked->name);
-    return occurrences(chains, text("\"%s\"", replica->name));
+    for (const char *name = names; *name != '\0'; name++) {
+        if (strstr(replicas, text("\"name\":\"%c\"", *name)) != NULL)
+            count++;
+    }
+    return count;
 }
 
-char *replicas_of(const struct node *asked, const char *key) {
-    return http(asked->port, text("GET /_nodes%s", key), "", NULL).body;
-}
+char *key_placed(const char *with, const char *without) {
+    static int number;
 
-int rank_of(const struct node *node, const char *key) {
-    char *replicas = replicas_of(node, key);
-    char *own = strstr(replicas, text(":%d\"", node->port));
+    for (int attempt = 0; attempt < 1000; attempt++) {
+        char *key = text("/placed/%05d", number++);
 
-    if (own == NULL)
-        return -1;
-    *own = '\0';
-    return occurrences(replicas, ",");
-}
-
-char *key_with_rank(const struct node *node, const char *prefix, int rank) {
-    for (int i = 0; i < 1000; i++) {
-        char *key = text("%s%d", prefix, i);
-        if (rank_of(node, key) == rank)
+        if (replicas_among(a, key, with) == strlen(with) &&
+            replicas_among(a, key, without) == 0)
             return key;
     }
-    fail_msg("no key has node %s at rank %d", node->name, rank);
+    fail_msg("no key is on \"%s\" and not on \"%s\"", with, without);
     return NULL;
 }
 
-static bool cluster_is_settled(void) {
-    char *names = running_names();
-    int count = (int)strlen(names);
-
-    for (const char *name = names; *name != '\0'; name++) {
-        const struct node *node = node_named(*name);
-
-        EXPECT(process_is_running(node->pid), "node %c has exited", *name);
-        if (http_status(node->port, "GET /_ready", NULL) != 200)
-            return false;
-        char *status = status_of(node);
-        if (strstr(status, "\"moving\":0,") == NULL)
-            return false;
-        if (occurrences(status, "\"status\":") != count)
-            return false;
-        if (occurrences(status, "\"status\":\"Ready\"") != count)
-            return false;
-    }
-    return true;
+char *node_directory(const struct node *node) {
+    return text("/proc/%d/root%s/%s", (int)node->pid, getenv("SANDBOX"),
+                node->name);
 }
 
-void cluster_settle(void) {
-    /* The extra sleep leaves the processor to the nodes. */
-    WAIT_UNTIL((sleep_ms(50), cluster_is_settled()));
+bool node_stores(const struct node *node, const char *part) {
+    char *directory = node_directory(node);
+    bool is_found = false;
+
+    for (int partition = 0; partition < PARTITIONS && !is_found; partition++) {
+        size_t len;
+        char *log = file_read(text("%s/%02d.log", directory, partition), &len);
+
+        is_found = memmem(log, len, part, strlen(part)) != NULL;
+        free(log);
+    }
+    return is_found;
+}
+
+size_t node_statistic(const struct node *node, const char *file,
+                      const char *label) {
+    char *lines = file_read(text("/proc/%d/%s", (int)node->pid, file), NULL);
+    char *found = strstr(lines, label);
+
+    EXPECT(found != NULL, "node %s has no %s in /proc", node->name, label);
+    return strtoul(found + strlen(label), NULL, 10);
+}
+
+void node_limit_disk(struct node *node, int megabytes) {
+    const char *name = node->name;
+
+    MUST("mkdir %s", name);
+    if (shell("unshare -rm mount -t tmpfs none %s 2>mount.log", name) != 0)
+        test_skip("this system does not allow `unshare -rm mount`");
+    node->prefix = text("unshare -rm sh -c 'mount -t tmpfs -o size=%dm none %s"
+                        " && exec \"$@\"' sh %s",
+                        megabytes, name, node->prefix);
+}
+
+void expect_exit(struct node *node, int code, const char *part) {
+    assert_int_equal(node_wait(node), code);
+    EXPECT(node_logged(node, part) > 0, "node %s has not logged \"%s\"",
+           node->name, part);
 }
 
 /* ---- Single requests */
@@ -270,32 +276,43 @@ struct response request_end(FILE *connection) {
 }
 
 void put(const struct node *node, const char *key, const char *value) {
-    int status = http_status(node->port, text("PUT %s", key), value);
+    char *line = text("%s %s", value != NULL ? "PUT" : "DELETE", key);
 
-    EXPECT(status == 201 || status == 204, "PUT %s on %s got %d", key,
-           node->name, status);
+    http_expect(node->port, line, "", value, 200);
 }
 
 void expect_read(const struct node *node, const char *key, const char *value) {
     struct response got = http(node->port, text("GET %s", key), "", NULL);
+    bool is_right = got.status == 404;
 
-    EXPECT(got.status == 200 && strcmp(got.body, value) == 0,
-           "GET %s on %s got %d \"%.80s\"", key, node->name, got.status,
-           got.body);
+    if (value != NULL)
+        is_right = got.status == 200 && strcmp(got.body, value) == 0;
+    EXPECT(is_right, "GET %s on %s got %d \"%.200s\"", key, node->name,
+           got.status, got.body);
     response_free(got);
 }
 
-/* Call put() or expect_read() for each key. The period of a value is a prime,
- * so a piece of it that ends up in the wrong place is noticed. */
-static void bulk_apply(void (*apply)(const struct node *, const char *,
-                                     const char *),
-                       const struct node *node, int count, size_t len) {
-    char *value = calloc(len + 1, 1);
+int remove_node(const struct node *asked, const char *name) {
+    char *line = text("DELETE /_nodes/delete/%s", name);
 
-    for (size_t i = 0; i < len; i++)
+    return http_status(asked->port, line, NULL);
+}
+
+static char *batch_key(struct batch batch, int number) {
+    return text("%s%05d", batch.prefix, number);
+}
+
+/* Call put() or expect_read() for each key. A value begins with its key. Its
+ * period is a prime, so a piece that ends up in the wrong place is noticed. */
+static void batch_apply(void (*apply)(const struct node *, const char *,
+                                      const char *),
+                        const struct node *node, struct batch batch) {
+    char *value = calloc(batch.len + 1, 1);
+
+    for (size_t i = 0; i < batch.len; i++)
         value[i] = (char)('!' + i % 89);
-    for (int i = 0; i < count; i++) {
-        char *key = text("/bulk/%zu/%05d", len, i);
+    for (int i = 0; i < batch.count; i++) {
+        char *key = batch_key(batch, i);
 
         memcpy(value, key, strlen(key));
         apply(node, key, value);
@@ -303,50 +320,66 @@ static void bulk_apply(void (*apply)(const struct node *, const char *,
     free(value);
 }
 
-void bulk_put(const struct node *node, int count, size_t len) {
-    bulk_apply(put, node, count, len);
+void batch_put(const struct node *node, struct batch batch) {
+    batch_apply(put, node, batch);
 }
 
-void bulk_expect(const struct node *node, int count, size_t len) {
-    bulk_apply(expect_read, node, count, len);
+void batch_delete(const struct node *node, struct batch batch) {
+    for (int i = 0; i < batch.count; i++)
+        put(node, batch_key(batch, i), NULL);
 }
 
-int flood(const struct node *node, const char *path, int writers, int count) {
-    const char *host = node->host != NULL ? node->host : "127.0.0.1";
+void batch_expect(const struct node *node, struct batch batch) {
+    batch_apply(expect_read, node, batch);
+}
 
-    MUST("head -c %zu /dev/zero >value", MIB);
-    shell("curl -s --noproxy '*' --parallel --parallel-immediate"
-          " --parallel-max %d -H Expect: -T value -w '(%%{http_code})\\n'"
-          " '%s:%d%s[1-%d]' >flood.out 2>curl.log",
-          writers, host, node->port, path, count);
-    char *output = file_read("flood.out", NULL);
-    int stored = occurrences(output, "(201)") + occurrences(output, "(204)");
-    int refused = occurrences(output, "(503)") + occurrences(output, "(507)");
+void batch_expect_listed(const struct node *node, struct batch batch) {
+    char *line = text("GET /?list&prefix=%s", batch.prefix + strlen("/"));
+    char *keys = http_expect(node->port, line, "", NULL, 200).body;
 
-    EXPECT(stored + refused == count, "the flood got:\n%s", output);
-    return stored;
+    assert_int_equal(occurrences(keys, "\n"), batch.count);
+    for (int i = 0; i < batch.count; i++)
+        assert_int_equal(occurrences(keys, text("%05d\n", i)), 1);
+}
+
+void batch_await(const struct node *node, struct batch batch) {
+    for (int i = 0; i < batch.count; i++) {
+        char *key = batch_key(batch, i);
+
+        if (replicas_among(node, key, node->name) == 0)
+            continue;
+        WAIT_UNTIL(node_stores(node, key) || (sleep_ms(100), false));
+    }
 }
 
 /* ---- Load */
 
 #define CLIENTS    4
-#define KEYS       32   /* Each client has so many. */
+#define KEYS       16   /* Each client has so many. */
 #define WRITES_MAX 1000 /* No test writes a key so often. */
 #define PROGRESS   10   /* The number of writes in load_progress(). */
-#define PACE_MS    25
+#define PACE_MS    40
 
-/* The contract promises 1 s and 3 s. A busy machine gets twice as long. */
-#define SEAMLESS_PAUSE_MS 2000
-#define FAILOVER_PAUSE_MS 6000
+/* The contract allows pauses of 0.5 s and 1 s, and ends a request after 5 s.
+ * The tests share two cores and one disk, so each request gets this much more.
+ * A request that waits for a timeout of two seconds is still too slow. */
+#define BUSY_MACHINE_MS 900
 
-/* An election takes up to 2 s, and a node asks etcd again every 0.5 s. */
-#define ELECTION_MS 2500
+static const int64_t pause_limits_ms[] = {
+    [SEAMLESS] = 500, [MOVING] = 1000, [FLOODED] = 5000,
+    [FULL] = 5000,    [OUTAGE] = 5000,
+};
 
-/* The values of a key are the numbers from 1 on, and 0 means "absent". */
+/* The values of a key are the numbers from 1 on. */
+#define ABSENT 0
+
 struct key {
     int last_sent;
     int current;
-    bool may_appear[WRITES_MAX]; /* A value may replace `current`, once. */
+
+    /* For each value, the writes that may yet take effect. Only deletes have
+     * the same value more than once. */
+    int uncertain[WRITES_MAX];
 };
 
 static struct client {
@@ -354,103 +387,119 @@ static struct client {
     unsigned seed;
     struct key keys[KEYS];
     _Atomic int acknowledged;
-    int64_t acknowledged_at;
-    int64_t longest_ms; /* Its longest time without an acknowledged write. */
+    int64_t longest_ms; /* The duration of its slowest request. */
 } clients[CLIENTS];
 
-_Atomic bool load_may_be_lost;
 static _Atomic bool load_is_running;
 static const char *load_names;
 static enum tolerance load_tolerance;
 static char *_Atomic violation; /* It describes a wrong response, or is NULL. */
 
-static bool is_tolerated(int status, bool is_write) {
-    switch (status) {
-    case 200:
-    case 404:
-        return !is_write;
-    case 201:
-    case 204:
-        return is_write;
-    case 504:
-        return is_write &&
-               (load_tolerance == FAILOVER || load_tolerance == OUTAGE);
-    case 507:
-        return is_write && load_tolerance == FULL_DISK;
-    case 0:
-    case 503:
-        return load_tolerance == OUTAGE;
+static bool is_tolerated(const char *method, int status) {
+    bool is_read = strcmp(method, "GET") == 0;
+    bool is_put = strcmp(method, "PUT") == 0;
+    bool is_unavailable = status == 503 || status == 504;
+
+    if (status == 200 || (status == 404 && is_read))
+        return true;
+    switch (load_tolerance) {
+    case FLOODED:
+        return is_unavailable && !is_read;
+    case FULL:
+        return is_put && (status == 507 || status == 504);
+    case OUTAGE:
+        return is_unavailable || status == 0;
     default:
         return false;
     }
 }
 
-/* Read a key, or write it if there is a body, and check the status. */
+/* Return the text of a value. Some need several packets. */
+static char *value_print(int value) {
+    return text("%0*d", value % 4 == 0 ? 3000 : 1, value);
+}
+
+/* Make a request about a key, and check its status and its duration. */
 static struct response client_request(struct client *client,
                                       const struct node *node,
-                                      const struct key *key, const char *body) {
-    char *line = text("%s /load/%td/%td", body != NULL ? "PUT" : "GET",
-                      client - clients, key - client->keys);
+                                      const struct key *key, const char *method,
+                                      const char *body) {
+    char *line =
+        text("%s /load/%td/%td", method, client - clients, key - client->keys);
+    int64_t began_at = now_ms();
     struct response response = http(node->port, line, "", body);
+    int64_t duration_ms = now_ms() - began_at;
 
-    if (!is_tolerated(response.status, body != NULL))
+    client->longest_ms = MAX(client->longest_ms, duration_ms);
+    if (duration_ms > pause_limits_ms[load_tolerance] + BUSY_MACHINE_MS)
+        violation =
+            text("%s on %s took %d ms", line, node->name, (int)duration_ms);
+    if (!is_tolerated(method, response.status))
         violation = text("%s on %s got %d %s", line, node->name,
                          response.status, response.body);
     free(line);
     return response;
 }
 
-/* If the new value may be lost, the old one may come back. */
-static void key_change(struct key *key, int value) {
-    key->may_appear[key->current] = load_may_be_lost;
-    key->may_appear[value] = false;
+/* Judge the value that a read has returned. */
+static void key_observe(struct key *key, int value, const struct node *node) {
+    if (value == key->current)
+        return;
+    if (value < 0 || value > key->last_sent || key->uncertain[value] == 0) {
+        violation = text("a read on %s got the value %d instead of %d",
+                         node->name, value, key->current);
+        return;
+    }
+    key->uncertain[value]--;
     key->current = value;
 }
 
 static void client_read(struct client *client, const struct node *node,
                         struct key *key) {
-    struct response response = client_request(client, node, key, NULL);
-    int value = response.status == 200 ? atoi(response.body) : 0;
+    struct response response = client_request(client, node, key, "GET", NULL);
 
+    if (response.status == 404)
+        key_observe(key, ABSENT, node);
+    if (response.status == 200) {
+        int value = atoi(response.body);
+        char *expected = value_print(value);
+
+        if (value == ABSENT || strcmp(response.body, expected) != 0)
+            violation = text("a read on %s got garbage", node->name);
+        key_observe(key, value, node);
+        free(expected);
+    }
     response_free(response);
-    if (response.status != 200 && response.status != 404)
-        return;
-    if (value >= 0 && value < WRITES_MAX && key->may_appear[value])
-        key_change(key, value);
-    if (value != key->current)
-        violation = text("a read on %s got the value %d instead of %d",
-                         node->name, value, key->current);
 }
 
-/* A pause ends with an acknowledged write, and not with any response. A request
- * times out after 5 s, so its duration could not reveal a longer pause. */
-static void client_acknowledge(struct client *client) {
-    int64_t pause_ms = now_ms() - client->acknowledged_at;
-
-    if (pause_ms > client->longest_ms)
-        client->longest_ms = pause_ms;
-    client->acknowledged_at += pause_ms;
-    client->acknowledged++;
-}
-
+/* Write the key's next value. One write in four is a delete. */
 static void client_write(struct client *client, const struct node *node,
                          struct key *key) {
+    bool is_delete = rand_r(&client->seed) % 4 == 0;
+
     if (key->last_sent == WRITES_MAX - 1)
         return;
-    int value = ++key->last_sent;
-    char *body = text("%d", value);
-    struct response response = client_request(client, node, key, body);
+    int value = is_delete ? ABSENT : ++key->last_sent;
+    char *body = is_delete ? NULL : value_print(value);
+    struct response response =
+        client_request(client, node, key, is_delete ? "DELETE" : "PUT", body);
 
-    if (response.status == 201 && key->current != 0 && !key->may_appear[0])
-        violation = text("a write on %s found its key missing", node->name);
-    if (response.status == 201 || response.status == 204) {
-        key_change(key, value);
-        client_acknowledge(client);
+    if (response.status == 200) {
+        key->current = value;
+        client->acknowledged++;
     }
     if (response.status == 504 || response.status == 0)
-        key->may_appear[value] = true;
+        key->uncertain[value]++;
     response_free(response);
     free(body);
+}
+
+/* A load balancer would drop a node that is not ready, even for a moment. */
+static void client_probe(const struct node *node) {
+    if (load_tolerance != SEAMLESS && load_tolerance != MOVING)
+        return;
+    if (!is_ready(node))
+        violation = text("node %s was not ready", node->name);
 }
 
 static const struct node *client_choose_node(struct client *client) {
@@ -470,6 +519,7 @@ static void *client_main(void *argument) {
         client_read(client, client_choose_node(client), key);
         client_write(client, client_choose_node(client), key);
         client_read(client, client_choose_node(client), key);
+        client_probe(client_choose_node(client));
         if (i >= KEYS)
             sleep_ms(PACE_MS);
     }
@@ -489,7 +539,6 @@ static void load_reset(void) {
     load_join();
     for (unsigned i = 0; i < CLIENTS; i++)
         clients[i] = (struct client){.seed = i};
-    load_may_be_lost = false;
     violation = NULL;
 }
 
@@ -502,20 +551,16 @@ static void load_wait_for_writes(int count) {
 }
 
 void load_start(const char *names, enum tolerance tolerance) {
-    bool is_first = clients[0].keys[0].last_sent == 0;
-
     assert_false(load_is_running);
     load_names = names;
     load_tolerance = tolerance;
     load_is_running = true;
     for (struct client *each = clients; each < clients + CLIENTS; each++) {
-        each->acknowledged_at = now_ms();
         each->longest_ms = 0;
         assert_int_equal(pthread_create(&each->thread, NULL, client_main, each),
                          0);
     }
-    load_wait_for_writes(is_first ? KEYS : PROGRESS);
-    etcd_kill_leader();
+    load_wait_for_writes(KEYS);
 }
 
 void load_progress(void) {
@@ -523,21 +568,14 @@ void load_progress(void) {
 }
 
 void load_stop(void) {
-    int election_ms = etcd_count > 1 ? ELECTION_MS : 0;
     int64_t longest_ms = 0;
 
     load_progress();
     load_join();
     EXPECT(violation == NULL, "%s", violation);
-    for (int i = 0; i < CLIENTS; i++) {
-        if (clients[i].longest_ms > longest_ms)
-            longest_ms = clients[i].longest_ms;
-    }
-    print_message("The longest pause was %d ms.\n", (int)longest_ms);
-    if (load_tolerance == FAILOVER)
-        assert_in_range(longest_ms, 0, FAILOVER_PAUSE_MS + election_ms);
-    if (load_tolerance == SEAMLESS)
-        assert_in_range(longest_ms, 0, SEAMLESS_PAUSE_MS + election_ms);
+    for (int i = 0; i < CLIENTS; i++)
+        longest_ms = MAX(longest_ms, clients[i].longest_ms);
+    print_message("The slowest request took %d ms.\n", (int)longest_ms);
 }
 
 void load_finish(void) {

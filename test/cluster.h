@@ -1,17 +1,13 @@
 /*
- * cluster.h - etcd, a cluster of five nodes at most, and clients that check it.
+ * cluster.h - etcd, a cluster of six nodes at most, and clients that check it.
  *
- * The nodes are called a to e. A function that takes `names` works on the nodes
+ * The nodes are called a to f. A function that takes `names` works on the nodes
  * whose letters are in that string. A typical test reads like this:
  *
  *     cluster_start("abc");
- *     load_start("ab", FAILOVER);
+ *     load_start("ab", SEAMLESS);
  *     node_kill(c);
  *     load_finish();
- *
- * etcd normally has one member. With ETCD_MEMBERS=3 in the environment it has
- * three, and load_start() ends by killing their leader. The fault that the test
- * injects next thus meets an etcd that is in the middle of an election.
  */
 #ifndef CLUSTER_H
 #define CLUSTER_H
@@ -20,56 +16,33 @@
 
 #include "../ring.h"
 
-/* Run a shell command that must succeed. */
-#define MUST(...) assert_int_equal(shell(__VA_ARGS__), 0)
+/* A request that should not succeed is watched for this long. */
+#define MOMENT_MS 1000
 
 /* ---- etcd. The programs etcd and etcdctl come from PATH. */
 
-struct member {
-    const char *name; /* The data directory is NAME, and the log NAME.log. */
+extern struct etcd {
     int port;
     int peer_port;
-    pid_t pid;         /* It is 0 while the member is not running. */
+    pid_t pid;         /* It is 0 while etcd is not running. */
     const char *flags; /* `etcdctl snapshot restore` takes the same flags. */
-};
+} etcd;
 
-extern struct member etcd[3];
-extern int etcd_count;
-extern const char *etcd_host; /* The address that etcd listens on. */
-
-/* Start the members that are not running, and wait until all of them work. */
+/* Start etcd on the directory "etcd", and wait until it works. */
 void etcd_start(void);
-
-/* Kill all members. */
 void etcd_kill(void);
 
-/* Restart the previous victim, and kill the leader. This function does nothing
- * if etcd has only one member. A test calls it before its second fault. */
-void etcd_kill_leader(void);
-
-/* Return the value of -etcd for a node that reaches etcd at this host. */
-char *etcd_urls(const char *host);
-
-/* Run etcdctl on the leader, and return its output. It must succeed. */
+/* Run etcdctl, which must succeed, and return its output. */
 char *etcdctl(const char *arguments);
+
+/* The address that etcd listens on. */
+extern const char *etcd_host;
 
 /* ---- The cluster */
 
-extern struct node *a, *b, *c, *d, *e;
-
-/* This prefix makes a node run $ESTORAJE_PLAIN, which `make test` builds
- * without sanitizers. With them, a node on a busy machine may need so long for
- * one large value that the others evict it. They also use much memory. */
-#define PLAIN_SERVER "sh -c 'exec \"${ESTORAJE_PLAIN:-$0}\" \"$@\"'"
+extern struct node *a, *b, *c, *d, *e, *f;
 
 struct node *node_named(char name);
-
-/* Give a node that has not started yet a disk of this size. The disk is empty
- * at each start. The test is skipped if the system does not allow that. */
-void node_limit_disk(struct node *node, int megabytes);
-
-/* Return the most memory that a node's process has ever used. */
-size_t node_peak_memory_bytes(const struct node *node);
 
 /* Start etcd, and set up the nodes without starting them. */
 void cluster_create(void);
@@ -77,8 +50,9 @@ void cluster_create(void);
 /* Start the named nodes at the same time, and do not wait for them. */
 void cluster_spawn(const char *names);
 
-/* Wait until exactly the running nodes are in the cluster, all of them are
- * ready, and all chains are as the ring wants them. */
+/* Return whether exactly the running nodes are in the cluster, all of them are
+ * ready and reach each other, and no partition is moving. */
+bool cluster_is_settled(void);
 void cluster_settle(void);
 
 /* Spawn the named nodes and settle. cluster_start() first creates a cluster. */
@@ -88,54 +62,91 @@ void cluster_start(const char *names);
 /* Kill the nodes at one moment, so that none sees the end of another. */
 void cluster_kill(const char *names);
 
-/* These functions ask a node for /_cluster_status. status_view() returns 0
- * while the node is starting. */
+/* Advance both clocks of all nodes by `seconds`, in a fraction of that time.
+ * Requests time out sooner too, so no load may be running. */
+void cluster_pass_time(int seconds);
+
+/* ---- Looking at a node */
+
+bool is_ready(const struct node *node);
+bool is_listening(const struct node *node);
+
+/* Return the body of a response to GET without its spaces and newlines. */
+char *json_get(const struct node *asked, const char *path);
+
+/* Return whether /_cluster_status, in that form, contains `part`. */
 bool status_has(const struct node *asked, const char *part);
-long status_view(const struct node *asked);
-int status_chains_with(const struct node *asked, const struct node *replica);
 
-/* Return what a node answers to /_nodes/KEY. */
-char *replicas_of(const struct node *asked, const char *key);
+/* Wait until a node says that it cannot reach exactly `count` others. */
+void await_unreachable(const struct node *asked, int count);
 
-/* Return the position of a node in a key's chain, or -1 if it is not in it. */
-int rank_of(const struct node *node, const char *key);
+/* Return a new key that has all nodes of `with` as replicas, and no node of
+ * `without`. Node a is asked, so it must be running. */
+char *key_placed(const char *with, const char *without);
 
-/* Return a key that begins with `prefix`, and for which rank_of() is `rank`. */
-char *key_with_rank(const struct node *node, const char *prefix, int rank);
+/* Return the path at which the test sees the directory of a running node, even
+ * if that node has a disk of its own. */
+char *node_directory(const struct node *node);
+
+/* Return whether one of a running node's logs contains `part`. */
+bool node_stores(const struct node *node, const char *part);
+
+/* Return the number that follows `label` in the file /proc/PID/`file`. */
+size_t node_statistic(const struct node *node, const char *file,
+                      const char *label);
+
+/* Give a node that has not started yet a disk of this size. The disk is empty
+ * at each start. The test is skipped if the system does not allow that. */
+void node_limit_disk(struct node *node, int megabytes);
+
+/* Wait until a node exits with `code`, and expect `part` in its log. */
+void expect_exit(struct node *node, int code, const char *part);
 
 /* ---- Single requests. A key is written with its slash, as in "/key". */
 
 /* Receive the response to http_start(), and close the connection. */
 struct response request_end(FILE *connection);
 
-/* Fail the test unless the write succeeds, or the read returns `value`. */
+/* Fail the test unless the request succeeds. A `value` of NULL stands for an
+ * absent key, so put() then deletes the key, and expect_read() wants 404. */
 void put(const struct node *node, const char *key, const char *value);
 void expect_read(const struct node *node, const char *key, const char *value);
 
-/* Write or check `count` keys whose values all differ and have `len` bytes. */
-void bulk_put(const struct node *node, int count, size_t len);
-void bulk_expect(const struct node *node, int count, size_t len);
+/* Ask a node to remove the node with this name, and return the status. */
+int remove_node(const struct node *asked, const char *name);
 
-/* Have several writers send `count` values of 1 MiB to a node. The target of
- * each is `path` followed by a number. Return how many were stored. The test
- * fails unless all others got 503 or 507. */
-int flood(const struct node *node, const char *path, int writers, int count);
+/* A batch is `count` keys that begin with `prefix`. Their values all differ,
+ * and have `len` bytes. */
+struct batch {
+    const char *prefix;
+    int count;
+    size_t len;
+};
 
-/* ---- Load. A few threads write and read keys of their own through the named
- * nodes. Whatever else happens, it is a failure if they see an old value, miss
- * an acknowledged write, or see a write that was refused. */
+void batch_put(const struct node *node, struct batch batch);
+void batch_delete(const struct node *node, struct batch batch);
+void batch_expect(const struct node *node, struct batch batch);
+
+/* Expect that a listing of the prefix has each of the keys once, and no other
+ * key. With a count of 0, it must be empty. */
+void batch_expect_listed(const struct node *node, struct batch batch);
+
+/* Wait until a node's logs have all values of which it is a replica. This reads
+ * no key, so only repair can bring them there. */
+void batch_await(const struct node *node, struct batch batch);
+
+/* ---- Load. A few threads write, delete and read keys of their own through the
+ * named nodes. Whatever else happens, the test fails if they see an old value,
+ * miss an acknowledged write or delete, or see a write that was refused. */
 
 /* What else the clients may see. */
 enum tolerance {
-    SEAMLESS,  /* No error, and no noticeable pause. */
-    BUSY,      /* Any pause, but no error. */
-    FULL_DISK, /* Any pause, and 507 for writes. */
-    FAILOVER,  /* A pause of a few seconds, and 504 for writes. */
-    OUTAGE     /* Any pause, 503, 504 and broken connections. */
+    SEAMLESS, /* No error, no node that is not ready, no pause of 0.5 s. */
+    MOVING,   /* The same, but no pause of a second. */
+    FLOODED,  /* Writes may get 503 or 504, but reads must succeed. */
+    FULL,     /* Writes may get 507 or 504, but deletes must succeed. */
+    OUTAGE    /* 503, 504 and broken connections. */
 };
-
-/* While this is set, an acknowledged write may later turn out to be lost. */
-extern _Atomic bool load_may_be_lost;
 
 /* Start the clients, and return once they have written all of their keys. A
  * second load in the same test goes on with the same keys. */

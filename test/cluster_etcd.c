@@ -1,233 +1,215 @@
 /*
  * cluster_etcd.c - etcd fails, forgets, or is not what the nodes expect.
  *
- * Requests never touch etcd, so clients must notice none of this for as long as
- * all nodes stay up.
+ * Requests never touch etcd, so clients must notice none of this.
  */
 #include "cluster.h"
 
 #include <arpa/inet.h>
 #include <sys/socket.h>
 
-#define CURE   "put estoraje/view <a/view"
-#define ADVICE "etcdctl " CURE
+#define ADVICE   "etcdctl put"
+#define GET_VIEW "get --print-value-only estoraje/view"
+
+static void await_etcd(const struct node *node, bool is_up) {
+    WAIT_UNTIL(is_listening(node));
+    WAIT_UNTIL((sleep_ms(20), node_metric(node, "etcd_up") == is_up));
+    assert_true(status_has(node, is_up ? "\"etcd\":true" : "\"etcd\":false"));
+}
 
 /* ---- etcd is unavailable */
 
-static void etcd_signal(int signal_number) {
-    for (int i = 0; i < etcd_count; i++) {
-        if (etcd[i].pid != 0)
-            kill(etcd[i].pid, signal_number);
-    }
-}
-
-TEST_CASE(slow_or_dead_etcd_goes_unnoticed) {
+TEST_CASE(nodes_fail_and_restart_while_etcd_is_slow_or_down) {
     cluster_start("abc");
-    load_start("abc", SEAMLESS);
-    etcd_signal(SIGSTOP);
-    WAIT_UNTIL(node_logged(a, "etcd is unavailable") > 0);
-    assert_true(status_has(a, "\"etcd\":false"));
+    load_start("ab", SEAMLESS);
+    kill(etcd.pid, SIGSTOP);
+    FILE *removal = http_start(a->port, "DELETE /_nodes/delete/c", "", NULL);
+    await_etcd(a, false);
+    node_restart(c);
+    assert_int_equal(request_end(removal).status, 504);
     etcd_kill();
-    load_progress();
+    node_kill(c);
+    load_stop();
 
+    load_start("ab", OUTAGE);
+    cluster_kill("ab");
+    cluster_add("abc");
+    load_stop();
+
+    load_start("abc", MOVING);
+    node_spawn(d);
+    await_etcd(d, false);
+    assert_false(is_ready(d));
     etcd_start();
-    WAIT_UNTIL(node_logged(a, "etcd is back") > 0);
-    cluster_add("d");
+    cluster_settle();
+    await_etcd(a, true);
     load_finish();
     assert_int_equal(node_logged(a, ADVICE), 0);
 }
 
-/* Without etcd, the others cannot evict the node, and must not act as if. */
-TEST_CASE(failover_waits_for_etcd) {
+/* Only etcd can tell the others that c must not vote. Until then, c answers
+ * probes and signals, but does not make a majority with b. */
+TEST_CASE(node_that_has_lost_a_log_waits_for_etcd) {
     cluster_start("abc");
-    load_start("ab", OUTAGE);
+    node_kill(b);
+    put(a, "/key", "precious");
     etcd_kill();
     node_kill(c);
-    WAIT_UNTIL(http_status(a->port, "GET /_ready", NULL) == 503);
-    assert_int_not_equal(node_logged(a, "no longer ready"), 0);
-    assert_int_equal(status_chains_with(a, c), PARTITIONS);
+    MUST("rm $(grep -l precious c/*.log)");
+    cluster_spawn("bc");
+    await_etcd(c, false);
+    http_expect(c->port, "GET /_ready", "", NULL, 503);
+    node_stop(c);
 
+    node_kill(a);
+    node_spawn(c);
+    await_etcd(c, false);
+    http_expect(b->port, "GET /key", "", NULL, 503);
+
+    node_start(a);
+    WAIT_UNTIL(is_ready(b));
+    load_start("ab", MOVING);
     etcd_start();
+    cluster_settle();
+    assert_true(node_stores(c, "precious"));
     load_finish();
-    assert_int_equal(status_chains_with(a, c), 0);
-}
-
-/* The head c can neither commit nor retire, and would answer only after five
- * seconds. Node a does not wait that long, so it must answer by itself. */
-TEST_CASE(stopping_node_answers_a_write_that_it_has_forwarded) {
-    cluster_create();
-    c->can_have_faults = true;
-    cluster_add("abc");
-    char *key = key_with_rank(c, "/key", 0);
-    etcd_kill();
-    node_fault(c, "hanging-sync", true);
-
-    double log_bytes = node_metric(c, "log_bytes");
-    FILE *writer = http_start(a->port, text("PUT %s", key), "", "value");
-    WAIT_UNTIL(node_metric(c, "log_bytes") > log_bytes);
-    node_stop(a);
-    assert_int_equal(request_end(writer).status, 504);
 }
 
 /* ---- etcd goes back in time */
 
 static void etcd_empty(void) {
     etcd_kill();
-    MUST("rm -r etcd?");
+    MUST("rm -r etcd");
 }
 
-/* Follow the advice in the log. Then d, which has started on the wrong view,
- * starts afresh and joins. */
-static void cure_etcd_and_finish(void) {
+/* Run the command that a has logged, and prove that d can join after it. */
+static void follow_advice_and_finish(void) {
     WAIT_UNTIL(node_logged(a, ADVICE) > 0);
-    assert_true(status_has(a, "\"etcd\":false"));
-    node_kill(d);
-    MUST("rm -r d");
-    etcdctl(CURE);
-    etcd_kill_leader();
+    await_etcd(a, false);
+    load_progress();
+    assert_int_equal(node_logged(a, ADVICE), 1);
+
+    char *advice = strstr(file_read("a.log", NULL), ADVICE);
+    etcdctl(strtok(advice + strlen("etcdctl"), "\n"));
+    await_etcd(a, true);
     cluster_add("d");
     load_finish();
 }
 
-/* Node d finds no view, so it founds a cluster that has no keys. */
-TEST_CASE(new_node_on_an_emptied_etcd_denies_no_key) {
+/* Only the nodes' directories remember the cluster, even across a restart. */
+TEST_CASE(emptied_etcd_gets_its_view_back) {
+    cluster_start("abc");
+    load_start("abc", OUTAGE);
+    etcd_empty();
+    etcd_start();
+    cluster_kill("abc");
+    cluster_add("abc");
+    load_stop();
+
+    load_start("abc", MOVING);
+    assert_string_equal(etcdctl(GET_VIEW), "");
+    follow_advice_and_finish();
+}
+
+/* In the snapshot, c has not joined yet. It must not conclude that it has been
+ * removed, nor join a second time. */
+TEST_CASE(restored_etcd_gets_the_newest_view_back) {
+    cluster_start("ab");
+    etcdctl("snapshot save snapshot");
+    cluster_add("c");
+    load_start("ab", MOVING);
+    etcd_empty();
+    etcdctl(text("snapshot restore snapshot %s", etcd.flags));
+    etcd_start();
+    node_restart(c);
+    follow_advice_and_finish();
+}
+
+/* An operator saves the view with `etcdctl get`, which appends a newline. */
+TEST_CASE(view_that_was_saved_with_etcdctl_can_be_put_back) {
+    cluster_start("abc");
+    etcdctl(GET_VIEW " >saved");
+    etcdctl("put estoraje/view <saved");
+    cluster_add("d");
+}
+
+/* Node d finds no view, so it founds another cluster, which has no keys. */
+TEST_CASE(view_of_another_cluster_is_left_alone) {
     cluster_start("abc");
     put(a, "/key", "value");
     load_start("abc", SEAMLESS);
-    etcd_empty();
-    etcd_start();
-
+    d->flags = text("%s/other", d->flags);
     node_spawn(d);
-    WAIT_UNTIL(status_view(d) > 0);
-    assert_int_equal(http_status(d->port, "GET /key", NULL), 503);
-    cure_etcd_and_finish();
+    WAIT_UNTIL(status_has(d, "\"name\":\"d\""));
+    etcdctl("put estoraje/view <d/view");
+    char *view = etcdctl(GET_VIEW);
+
+    await_etcd(a, false);
+    WAIT_UNTIL(node_logged(a, "another cluster") > 0);
+    load_progress();
+    node_kill(d);
+    load_finish();
+    assert_int_equal(node_logged(a, ADVICE), 0);
+    assert_string_equal(etcdctl(GET_VIEW), view);
 }
 
-/* Each start of d extends the old view, until its number is higher than that of
- * the real view. The old view does not know that c has restarted. */
-TEST_CASE(view_from_a_snapshot_cannot_overtake) {
-    enum { TWO_READS_OF_ETCD_MS = 2000 };
-
-    cluster_start("abc");
-    etcdctl("snapshot save snapshot");
-    node_stop(c);
-    cluster_add("c");
-    load_start("abc", SEAMLESS);
-
-    etcd_empty();
-    long view = status_view(a);
-    for (int i = 0; i < etcd_count; i++)
-        MUST("etcdctl snapshot restore snapshot %s >restore.log 2>&1",
-             etcd[i].flags);
-    etcd_start();
-    for (;;) {
-        node_spawn(d);
-        WAIT_UNTIL(status_view(d) > 0);
-        if (status_view(d) > view)
-            break;
-        node_kill(d);
-    }
-
-    sleep_ms(TWO_READS_OF_ETCD_MS);
-    assert_int_equal(status_view(a), view);
-    assert_int_equal(http_status(d->port, "GET /_ready", NULL), 503);
-    cure_etcd_and_finish();
-}
-
-/* Only the files named "view" remember the cluster. */
-TEST_CASE(nodes_that_restart_on_an_emptied_etcd_wait) {
-    cluster_start("abc");
-    bulk_put(a, 100, 100);
-    cluster_kill("abc");
-    etcd_empty();
-    etcd_start();
-
-    cluster_spawn("abc");
-    WAIT_UNTIL(node_logged(a, ADVICE) > 0);
-    assert_int_equal(http_status(a->port, "PUT /key", "refused"), 503);
-    etcdctl(CURE);
-    cluster_settle();
-    bulk_expect(b, 100, 100);
-}
-
-/* etcdctl prints a newline after the value. The nodes expect the view without
- * it, so none of their proposals could succeed, and c would never be
- * evicted. */
-TEST_CASE(view_with_an_extra_byte_counts_as_lost) {
-    cluster_start("abc");
-    etcdctl("get --print-value-only estoraje/view");
-    MUST("mv etcdctl.out saved");
-    etcdctl("put estoraje/view <saved");
-    WAIT_UNTIL(node_logged(a, ADVICE) > 0);
-    assert_true(status_has(a, "\"etcd\":false"));
-
-    node_kill(c);
-    etcdctl(CURE);
-    WAIT_UNTIL(status_chains_with(a, c) == 0);
+/* Such a view begins with a checksum and the format, which is "EST" and 3. */
+TEST_CASE(view_of_version_3_is_refused_as_such) {
+    cluster_create();
+    MUST("{ printf 'abcd\\003TSE'; head -c 300 /dev/zero; } >old-view");
+    etcdctl("put estoraje/view <old-view");
+    node_spawn(a);
+    expect_exit(a, 1, "version");
+    assert_int_equal(node_logged(a, ADVICE), 0);
+    etcdctl(GET_VIEW " | head -c 308 | cmp - old-view");
 }
 
 /* ---- What -etcd names */
 
+/* The second cluster's first URL is dead. Its node d then takes the address
+ * that b had in the first cluster, and must not be taken for b. */
 TEST_CASE(key_in_the_url_names_the_cluster) {
     cluster_create();
-    c->flags = d->flags = text("-etcd %s/second", etcd_urls("localhost"));
-    cluster_spawn("ac");
-    node_start(b);
+    c->flags = d->flags =
+        text("-etcd http://127.0.0.1:%d/second,http://localhost:%d/second",
+             port_reserve(), etcd.port);
+    cluster_add("ab");
+    put(a, "/key", "first");
+    node_kill(b);
+    d->port = b->port;
+    node_spawn(c);
     node_start(d);
 
-    put(b, "/key", "value");
-    assert_int_equal(http_status(d->port, "GET /key", NULL), 404);
+    expect_read(d, "/key", NULL);
+    put(d, "/key", "second");
     assert_string_equal(etcdctl("get '' --prefix --keys-only"),
                         "estoraje/view\n\nsecond/view\n\n");
+    sleep_ms(MOMENT_MS);
+    assert_false(is_ready(a));
+    assert_false(node_stores(a, "second") || node_stores(d, "first"));
 }
 
-/* The fifth byte of a view is the number of its format. */
-TEST_CASE(view_in_another_format_is_refused_as_such) {
-    cluster_create();
-    node_spawn(a);
-    WAIT_UNTIL(status_view(a) > 0);
-    node_kill(a);
-    MUST("printf '\\177' | dd of=a/view bs=1 seek=4 conv=notrunc 2>dd.log");
-    etcdctl(CURE);
-
-    node_spawn(b);
-    assert_int_equal(node_wait(b), 1);
-    assert_int_equal(node_logged(b, "is in data format 127"), 1);
-}
-
-TEST_CASE(etcd_without_its_gateway_is_explained) {
-    cluster_create();
-    etcd_kill();
-    for (int i = 0; i < etcd_count; i++)
-        etcd[i].flags = text("%s --enable-grpc-gateway=false", etcd[i].flags);
-    etcd_start();
-    node_spawn(a);
-    WAIT_UNTIL(node_logged(a, "enable-grpc-gateway") > 0);
-    assert_int_equal(http_status(a->port, "GET /_ready", NULL), 503);
-}
-
-/* Act as a member of etcd that dies before it has sent all of a reply. */
-static void answer_in_part(int listener, const char *part) {
+/* Act as a member of etcd that sends some text, and closes the connection. */
+static void impostor_answer(int listener, const char *answer) {
     char request[4096];
     int fd;
 
     WAIT_UNTIL((fd = accept(listener, NULL, NULL)) >= 0);
-    send(fd, part, strlen(part), 0);
+    send(fd, answer, strlen(answer), 0);
     shutdown(fd, SHUT_WR);
     while (read(fd, request, sizeof request) > 0)
         continue;
     close(fd);
 }
 
-/* Half a reply has no view, and yet etcd has not lost it. The real members are
- * paused, so that half a reply is the first thing that the node receives. */
-TEST_CASE(reply_that_is_cut_off_is_not_a_rollback) {
+/* Half a reply has no view, and yet etcd has not lost it. The 404 is what etcd
+ * says if its JSON gateway is turned off. */
+TEST_CASE(reply_that_is_cut_off_is_not_an_empty_etcd) {
     static const char beginning[] =
         "HTTP/1.0 200 OK\r\nContent-Type: application/json\r\n\r\n"
         "{\"header\":{\"revision\":\"9\"},\"succeeded\":true,\"responses\":"
         "[{\"response_range\":{\"header\":{\"revision\":\"9\"}";
     int port = port_reserve();
-    int listener = socket(AF_INET, SOCK_STREAM | SOCK_NONBLOCK, 0);
     struct sockaddr_in address = {.sin_family = AF_INET,
                                   .sin_port = htons((uint16_t)port),
                                   .sin_addr.s_addr = htonl(INADDR_LOOPBACK)};
@@ -235,15 +217,17 @@ TEST_CASE(reply_that_is_cut_off_is_not_a_rollback) {
     cluster_create();
     a->flags = text("%s,http://127.0.0.1:%d", a->flags, port);
     cluster_add("ab");
+    etcd_kill();
 
-    etcd_signal(SIGSTOP);
+    int listener = socket(AF_INET, SOCK_STREAM | SOCK_NONBLOCK, 0);
     assert_int_equal(bind(listener, (void *)&address, sizeof address), 0);
     assert_int_equal(listen(listener, SOMAXCONN), 0);
-    answer_in_part(listener, beginning);
-    answer_in_part(listener, text("%s,\"kvs\":[{\"value\":\"AAAA", beginning));
+    impostor_answer(listener, beginning);
+    impostor_answer(listener, text("%s,\"kvs\":[{\"value\":\"AAAA", beginning));
+    impostor_answer(listener, "HTTP/1.0 404 Not Found\r\n\r\nnot found\n");
     close(listener);
-    etcd_signal(SIGCONT);
-    cluster_add("c");
-    assert_int_equal(node_logged(a, "etcdctl put"), 0);
-    assert_true(status_has(a, "\"etcd\":true"));
+
+    etcd_start();
+    await_etcd(a, true);
+    assert_int_equal(node_logged(a, ADVICE), 0);
 }

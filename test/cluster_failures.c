@@ -1,271 +1,215 @@
 /*
- * cluster_failures.c - Nodes fail, and clients check the guarantees.
+ * cluster_failures.c - Nodes fail and return, and clients check the guarantees.
  *
- * kill -9 leaves the kernel's cache intact, so these tests cannot show what a
- * power failure does to writes that were not synced. The simulation does that.
+ * kill -9 leaves the kernel's cache intact. So the tests of a power failure
+ * have two halves: a write is acknowledged only after two syncs, and any two
+ * nodes have all that was acknowledged.
  */
 #include "cluster.h"
 
-/* Kill a node, and wait until `witness` has evicted it from all chains. */
-static void kill_and_evict(struct node *victim, const struct node *witness) {
-    node_kill(victim);
-    WAIT_UNTIL(status_chains_with(witness, victim) == 0);
-}
+/* ---- One node fails. With four nodes, some requests go to a node that is not
+ * a replica of their key, and that has to fetch the value from another node. */
 
-/* ---- One node fails */
+TEST_CASE(killed_node_goes_unnoticed_and_catches_up) {
+    struct batch deleted = {"/deleted/", 50, 100};
+    struct batch missed = {"/missed/", 50, 100};
+    struct batch unread = {"/unread/", 50, 100};
+    char *address;
 
-/* Check what a has logged about c from this offset on. One line must cover all
- * partitions that change in the same way, and no line may blame etcd. */
-static void expect_story_of_a_failure(size_t offset) {
-    static const char *const story[] = {"is down",     "is evicted",
-                                        "has started", "is up",
-                                        "is promoted", "has begun to catch up"};
-    char *news = file_read("a.log", NULL) + offset;
+    cluster_start("abcd");
+    address = text("127.0.0.1:%d", c->port);
+    batch_put(a, deleted);
+    load_start("abd", SEAMLESS);
+    int mentions = node_logged(a, address);
+    node_kill(c);
+    await_unreachable(a, 1);
+    assert_true(status_has(a, "\"reachable\":false"));
+    WAIT_UNTIL(node_logged(a, address) > mentions);
+    batch_delete(a, deleted);
+    batch_put(b, missed);
+    batch_put(d, unread);
 
-    for (size_t i = 0; i < COUNT(story); i++)
-        EXPECT(strstr(news, text("c %s", story[i])) != NULL,
-               "a has not logged that c %s", story[i]);
-    assert_in_range(occurrences(news, "is evicted"), 1, PARTITIONS / 2);
-    assert_int_equal(occurrences(news, "etcdctl put"), 0);
-}
+    /* The node serves at once, although its own logs are behind. */
+    node_start(c);
+    batch_expect_listed(c, missed);
+    batch_expect_listed(c, (struct batch){.prefix = deleted.prefix});
+    expect_read(c, "/deleted/00000", NULL);
+    batch_expect(c, missed);
 
-TEST_CASE(killed_node_returns_with_any_disk) {
-    static const char *const disks[] = {"cp -R c old", "rm -r c && mv old c",
-                                        "rm -r c"};
-
-    cluster_start("abc");
-    assert_true(node_logged(a, text("ready on 127.0.0.1:%d", a->port)) > 0);
-    for (size_t i = 0; i < COUNT(disks); i++) {
-        size_t offset = strlen(file_read("a.log", NULL));
-
-        put(a, "/deleted", "value");
-        load_start("ab", FAILOVER);
-        kill_and_evict(c, a);
-        load_finish();
-        assert_int_equal(http_status(a->port, "DELETE /deleted", NULL), 204);
-
-        MUST("%s", disks[i]);
-        load_start("ab", SEAMLESS);
-        cluster_add("c");
-        load_finish();
-        assert_int_equal(http_status(c->port, "GET /deleted", NULL), 404);
-        expect_story_of_a_failure(offset);
-    }
-}
-
-/* The node is still a replica when it comes back without its data. */
-TEST_CASE(node_returns_empty_before_it_is_evicted) {
-    cluster_create();
-    a->flags = b->flags = c->flags = text("%s -sync second", a->flags);
-    cluster_add("abc");
-
-    load_start("bc", FAILOVER);
-    node_kill(a);
-    MUST("rm -r a");
-    cluster_add("a");
+    batch_await(c, unread);
     load_finish();
+
+    /* One line says that c is lost, and one that it is back. */
+    assert_in_range(node_logged(a, address) - mentions, 1, 2);
 }
 
-/* When the node wakes up, it has a request and a log that is out of date. */
-TEST_CASE(paused_node_serves_no_old_value) {
-    cluster_start("abc");
-    put(a, "/key", "old");
+/* When c wakes up, it has a request, and a log that is out of date. */
+TEST_CASE(frozen_or_starved_node_goes_unnoticed) {
+    enum { ROUNDS = 3, STARVED_MS = 2000, RUNNING_MS = 20 };
+    struct batch large = {"/large/", 12, MIB};
+
+    cluster_start("abcd");
+    char *key = key_placed("c", "");
+    put(a, key, "old");
+    batch_put(a, large);
     FILE *reader = http_connect(c->port);
-    load_start("ab", FAILOVER);
+    load_start("abd", SEAMLESS);
 
     kill(c->pid, SIGSTOP);
-    WAIT_UNTIL(status_chains_with(a, c) == 0);
-    put(a, "/key", "new");
-    assert_true(http_send(reader, "GET /key", "", NULL, 0));
+    batch_expect(a, large);
+    batch_expect_listed(b, large);
+    await_unreachable(a, 1);
+    put(a, key, "new");
+    assert_true(http_send(reader, text("GET %s", key), "", NULL, 0));
     kill(c->pid, SIGCONT);
     assert_string_equal(request_end(reader).body, "new");
+    cluster_settle();
 
+    /* The node runs just often enough to keep its links. */
+    for (int i = 0; i < ROUNDS; i++) {
+        kill(c->pid, SIGSTOP);
+        sleep_ms(STARVED_MS);
+        kill(c->pid, SIGCONT);
+        sleep_ms(RUNNING_MS);
+    }
     cluster_settle();
     load_finish();
+}
+
+static bool blames_the_clock(const struct node *node) {
+    struct response response = http(node->port, "GET /_ready", "", NULL);
+
+    return response.status == 503 && strstr(response.body, "clock") != NULL;
+}
+
+/* A clock that is an hour ahead must not make the value expire for good, and
+ * must not give a write a version that later ones cannot beat. */
+TEST_CASE(node_with_a_wrong_clock_is_left_out) {
+    static const char *const faults[] = {"future-clock", "past-clock"};
+
+    cluster_start("abc");
+    http_expect(a->port, "PUT /key", "TTL: 1000\r\n", "value", 200);
+    load_start("ab", SEAMLESS);
+    for (size_t i = 0; i < COUNT(faults); i++) {
+        node_fault(c, faults[i], true);
+        WAIT_UNTIL(blames_the_clock(c));
+        if (i == 0)
+            http_expect(c->port, "PUT /key", "", "refused", 503);
+        load_progress();
+        node_fault(c, faults[i], false);
+        cluster_settle();
+        expect_read(c, "/key", "value");
+    }
+    load_finish();
+}
+
+TEST_CASE(rolling_restart_goes_unnoticed) {
+    static const char *const others[] = {"bc", "ac", "ab"};
+
+    cluster_start("abc");
+    for (size_t i = 0; i < COUNT(others); i++) {
+        struct node *node = node_named("abc"[i]);
+
+        load_start(others[i], SEAMLESS);
+        node_stop(node);
+        load_progress();
+        node_spawn(node);
+        cluster_settle();
+        load_finish();
+    }
 }
 
 /* ---- Several nodes fail */
 
+TEST_CASE(partition_without_two_replicas_waits_for_one_of_them) {
+    cluster_start("abcd");
+    char *stranded = key_placed("cd", "");
+    char *absent = key_placed("cd", "");
+    char *unharmed = key_placed("ab", "");
+    put(a, stranded, "value");
+    load_start("ab", OUTAGE);
+    cluster_kill("cd");
+    await_unreachable(a, 2);
+
+    FILE *requests[] = {
+        http_start(a->port, text("GET %s", stranded), "", NULL),
+        http_start(a->port, text("GET %s", absent), "", NULL),
+        http_start(a->port, text("PUT %s", stranded), "", "refused"),
+        http_start(a->port, text("DELETE %s", stranded), "", NULL),
+    };
+    FILE *listing = http_start(a->port, "GET /?list", "", NULL);
+    put(a, unharmed, "value");
+    expect_read(b, unharmed, "value");
+    http_expect(a->port, "GET /_ready", "", NULL, 503);
+    assert_true(is_listening(a));
+    for (size_t i = 0; i < COUNT(requests); i++)
+        assert_int_equal(request_end(requests[i]).status, 503);
+
+    /* A listing that lacks a partition must not look complete. */
+    assert_int_not_equal(request_end(listing).status, 200);
+
+    node_start(d);
+    WAIT_UNTIL(is_ready(a) && is_ready(b));
+    expect_read(a, stranded, "value");
+    load_finish();
+}
+
 TEST_CASE(any_two_nodes_resume_after_all_are_killed) {
     static const char *const pairs[] = {"ab", "bc", "ca"};
-    static const char *const thirds[] = {"c", "a", "b"};
 
     cluster_start("abc");
+    load_start("abc", OUTAGE);
+
+    /* Each pair has one node that was down while the previous pair wrote. */
+    cluster_kill("abc");
     for (size_t i = 0; i < COUNT(pairs); i++) {
-        load_start(pairs[i], OUTAGE);
-        cluster_kill("abc");
         cluster_spawn(pairs[i]);
         load_progress();
-        cluster_add(thirds[i]);
-        load_finish();
+        load_progress();
+        cluster_kill(pairs[i]);
     }
-}
-
-/* Wait until a node reports so many nodes and partitions in trouble. */
-static void expect_metrics(const struct node *node, int down, int degraded,
-                           int unavailable) {
-    WAIT_UNTIL(node_metric(node, "nodes_down") == down);
-    WAIT_UNTIL(node_metric(node, "degraded_partitions") == degraded);
-    WAIT_UNTIL(node_metric(node, "unavailable_partitions") == unavailable);
-}
-
-TEST_CASE(chain_of_two_waits_for_its_second_replica) {
-    cluster_start("abc");
-    load_start("c", OUTAGE);
-    expect_metrics(c, 0, 0, 0);
-    kill_and_evict(b, c);
-    load_progress();
-    expect_metrics(c, 1, PARTITIONS, 0);
-
-    etcd_kill_leader();
-    node_kill(a);
-    WAIT_UNTIL(node_logged(c, "start an empty node named a") > 0);
-    expect_metrics(c, 2, PARTITIONS, PARTITIONS);
-    WAIT_UNTIL(http_status(c->port, "GET /_ready", NULL) == 503);
-    struct response refusal =
-        http(c->port, "DELETE /_nodes/delete/a", "", NULL);
-    assert_int_equal(refusal.status, 409);
-    assert_int_equal(occurrences(refusal.body, "start an empty node"), 1);
-    FILE *reader = http_start(c->port, "GET /key", "", NULL);
-    assert_int_equal(http_status(c->port, "PUT /key", "refused"), 503);
-    assert_int_equal(request_end(reader).status, 503);
-
-    MUST("rm -r a");
-    node_start(a);
-    load_finish();
-    assert_int_equal(http_status(c->port, "GET /key", NULL), 404);
-}
-
-/* The chains are down to a and c when a dies for good. */
-TEST_CASE(evicted_node_rescues_a_chain_of_two) {
-    cluster_start("abc");
-    load_start("c", OUTAGE);
-    kill_and_evict(b, c);
-    load_progress();
-
-    etcd_kill_leader();
-    node_kill(a);
-    node_spawn(b);
-    WAIT_UNTIL(status_chains_with(c, a) == 0);
-    load_finish();
-}
-
-/* c is never silent, so it must bring b up to date and then retire. */
-TEST_CASE(evicted_node_replaces_a_tail_whose_disk_hangs) {
-    cluster_create();
-    c->can_have_faults = true;
     cluster_add("abc");
-    load_start("a", OUTAGE);
-    kill_and_evict(b, a);
-    load_progress();
-
-    node_fault(c, "hanging-sync", true);
-    node_spawn(b);
-    WAIT_UNTIL(status_chains_with(a, c) == 0);
-    node_fault(c, "hanging-sync", false);
     load_finish();
 }
 
-/* No replica is fit after the restart, and c cannot finish any copy. */
-TEST_CASE(restarted_nodes_do_not_wait_for_an_empty_one) {
-    cluster_create();
-    c->can_have_faults = true;
-    cluster_add("abc");
-    load_start("ab", OUTAGE);
-    cluster_kill("abc");
-    MUST("rm -r c");
-    node_spawn(c);
-    WAIT_UNTIL(status_view(c) > 0);
-
-    node_fault(c, "hanging-sync", true);
-    cluster_spawn("ab");
-    load_progress();
-    node_fault(c, "hanging-sync", false);
-    cluster_settle();
-    load_finish();
-}
-
-/* The evicted node has all that is left, but not the latest writes. */
-TEST_CASE(logs_of_an_evicted_node_need_accept_loss) {
+/* A read must wait too. A power failure could undo the value that it saw. */
+TEST_CASE(write_counts_only_when_it_is_on_two_disks) {
     cluster_start("abc");
-    bulk_put(a, 100, 100);
-    load_start("abc", OUTAGE);
-    load_may_be_lost = true;
-    kill_and_evict(c, a);
-    put(a, "/lost", "value");
-    cluster_kill("ab");
-    MUST("rm -r a b");
-
-    cluster_spawn("abc");
-    WAIT_UNTIL(node_logged(a, "accept-loss") > 0);
-    assert_int_equal(http_status(a->port, "GET /_ready", NULL), 503);
-
-    load_may_be_lost = false;
-    node_kill(a);
-    MUST("cp c/*.log a");
-    node_spawn(a);
-    WAIT_UNTIL(status_view(a) > 0);
-    etcd_kill_leader();
-    MUST("touch a/accept-loss");
-    cluster_settle();
-    load_finish();
-    bulk_expect(c, 100, 100);
-    assert_int_equal(http_status(c->port, "GET /lost", NULL), 404);
-}
-
-/* b and c have not copied the old logs yet when a pauses. */
-TEST_CASE(accept_loss_does_not_let_empty_nodes_evict_an_old_copy) {
-    enum { LONGER_THAN_A_FAILOVER_MS = 3000 };
-
-    cluster_create();
-    b->can_have_faults = c->can_have_faults = true;
-    cluster_add("abc");
-    bulk_put(a, 100, 100);
-    kill_and_evict(a, b);
-    MUST("mkdir old && cp a/*.log old");
-    cluster_add("a");
-    cluster_kill("abc");
-    MUST("rm -r a b c && mv old a");
-    cluster_spawn("abc");
-    WAIT_UNTIL(node_logged(b, "accept-loss") > 0);
-
     node_fault(b, "hanging-sync", true);
     node_fault(c, "hanging-sync", true);
-    MUST("touch b/accept-loss");
-    sleep_ms(LONGER_THAN_A_FAILOVER_MS);
-    kill(a->pid, SIGSTOP);
-    sleep_ms(LONGER_THAN_A_FAILOVER_MS);
-    node_fault(b, "hanging-sync", false);
+    FILE *writer = http_start(a->port, "PUT /key", "", "precious");
+    WAIT_UNTIL(node_stores(b, "precious") && node_stores(c, "precious"));
+    FILE *reader = http_start(b->port, "GET /key", "", NULL);
+    assert_false(http_has_input(reader, MOMENT_MS));
+    assert_false(http_has_input(writer, 0));
+
     node_fault(c, "hanging-sync", false);
-    kill(a->pid, SIGCONT);
-    cluster_settle();
-    bulk_expect(c, 100, 100);
+    assert_int_equal(request_end(writer).status, 200);
+    assert_string_equal(request_end(reader).body, "precious");
+
+    /* A node that stops answers even a write that cannot finish. */
+    node_fault(c, "hanging-sync", true);
+    writer = http_start(a->port, "PUT /key", "", "doubtful");
+    WAIT_UNTIL(node_stores(c, "doubtful"));
+    node_stop(a);
+    assert_int_equal(request_end(writer).status, 504);
 }
 
-/* One file on one node is enough, but it covers only one loss. */
-TEST_CASE(accept_loss_works_before_and_after_the_start) {
+/* The write reaches only a. Once a client has read the new value from a and b,
+ * a read from b and c must not return the old one. */
+TEST_CASE(read_makes_an_uncertain_write_certain) {
     cluster_start("abc");
-    put(a, "/key", "value");
-    load_may_be_lost = true;
-    load_start("abc", OUTAGE);
-    cluster_kill("abc");
-    MUST("rm -r a b c");
+    put(a, "/key", "old");
+    node_fault(b, "no-space", true);
+    node_fault(c, "no-space", true);
+    http_expect(a->port, "PUT /key", "", "new", 504);
+    node_kill(c);
+    node_fault(b, "no-space", false);
+    node_fault(c, "no-space", false);
 
-    MUST("mkdir b && touch b/accept-loss");
-    cluster_add("abc");
-    assert_int_equal(http_status(a->port, "PUT /key", "value"), 201);
-    WAIT_UNTIL(access("b/accept-loss", F_OK) != 0);
-
-    cluster_kill("abc");
-    MUST("rm [abc]/*.log");
-    cluster_spawn("abc");
-    WAIT_UNTIL(node_logged(a, "accept-loss") > 0);
-    assert_int_equal(http_status(a->port, "GET /_ready", NULL), 503);
-
-    load_may_be_lost = false;
-    etcd_kill_leader();
-    MUST("touch c/accept-loss");
-    cluster_settle();
-    load_finish();
-    assert_int_equal(http_status(a->port, "GET /key", NULL), 404);
+    WAIT_UNTIL(node_metric(b, "disk_full") == 0);
+    char *seen = http_expect(a->port, "GET /key", "", NULL, 200).body;
+    node_kill(a);
+    node_start(c);
+    expect_read(c, "/key", seen);
 }

@@ -1,367 +1,280 @@
 /*
- * cluster_membership.c - Nodes found a cluster, join it, restart and leave it,
- * and any of them answers any request.
+ * cluster_membership.c - Nodes found a cluster, join it, move and leave it.
  */
 #include "cluster.h"
 
-/* During an election, etcd may fail a request. The node then answers 504, and
- * asks the operator to retry. */
-static int decommission(const struct node *asked, const char *name) {
-    char *line = text("DELETE /_nodes/delete/%s", name);
-    int status = http_status(asked->port, line, NULL);
-
-    if (status == 504 && etcd_count > 1)
-        WAIT_UNTIL((status = http_status(asked->port, line, NULL)) != 504);
-    return status;
-}
+static const struct batch old_keys = {"/old/", 100, 100};
 
 /* ---- Founding */
 
-TEST_CASE(founder_serves_no_key_until_there_are_two_copies) {
+TEST_CASE(founder_serves_no_key_until_there_are_two_nodes) {
     cluster_create();
     etcd_kill();
     node_spawn(a);
-    WAIT_UNTIL(node_logged(a, "etcd is unavailable") > 0);
+    WAIT_UNTIL(status_has(a, "\"etcd\":false"));
     etcd_start();
-    WAIT_UNTIL(status_view(a) > 0);
+    WAIT_UNTIL(status_has(a, "\"name\":\"a\""));
     FILE *reader = http_start(a->port, "GET /key", "", NULL);
-    assert_int_equal(http_status(a->port, "PUT /key", "refused"), 503);
+    http_expect(a->port, "PUT /key", "", "refused", 503);
     assert_int_equal(request_end(reader).status, 503);
-    assert_int_equal(http_status(a->port, "GET /_ready", NULL), 503);
+    http_expect(a->port, "GET /_ready", "", NULL, 503);
 
     cluster_add("b");
-    assert_int_equal(http_status(a->port, "PUT /key", "value"), 201);
-    assert_int_equal(decommission(a, "b"), 409);
+    expect_read(b, "/key", NULL);
+    put(a, "/key", "stored");
+    assert_true(node_stores(a, "stored") && node_stores(b, "stored"));
+    assert_int_equal(remove_node(a, "b"), 409);
 }
 
-TEST_CASE(standalone_directory_founds_a_cluster_but_joins_none) {
+TEST_CASE(directory_with_data_founds_a_cluster_but_joins_none) {
     cluster_create();
     const char *clustered = a->flags;
     a->flags = d->flags = "";
     node_start(a);
     node_start(d);
-    bulk_put(a, 100, 100);
+    batch_put(a, old_keys);
+    put(d, "/foreign", "value");
     node_stop(a);
     node_stop(d);
 
     a->flags = d->flags = clustered;
     node_spawn(a);
-    WAIT_UNTIL(status_view(a) > 0);
+    WAIT_UNTIL(status_has(a, "\"name\":\"a\""));
     cluster_add("bc");
-    bulk_expect(c, 100, 100);
-
     node_spawn(d);
-    assert_int_equal(node_wait(d), 1);
-    assert_int_equal(node_logged(d, "another cluster"), 1);
+    expect_exit(d, 1, "empty");
+    assert_true(cluster_is_settled());
 
     /* On its own, a member would serve values that the others replace. */
-    node_kill(c);
-    c->flags = "";
-    node_spawn(c);
-    assert_int_equal(node_wait(c), 1);
-    assert_int_equal(node_logged(c, "-etcd"), 1);
+    node_kill(a);
+    a->flags = "";
+    node_spawn(a);
+    expect_exit(a, 1, "-etcd");
+    batch_expect(c, old_keys);
+    expect_read(c, "/foreign", NULL);
 }
 
 /* ---- A cluster at rest */
 
+/* Fail the test unless jq finds that the filter holds for the response. */
+static void expect_json(const char *path, const char *filter) {
+    char *json = http_expect(a->port, text("GET %s", path), "", NULL, 200).body;
+
+    file_write("json", json, strlen(json));
+    EXPECT(shell("jq -e '%s' json >jq.log 2>&1", filter) == 0, "%s is %s", path,
+           json);
+}
+
 TEST_CASE(status_describes_the_cluster) {
-    cluster_start("abc");
-    MUST("curl -s --noproxy '*' 127.0.0.1:%d/_cluster_status | jq -e '"
-         " .view > 0 and .moving == 0 and .etcd == true"
-         " and (.nodes | sort_by(.name) | .[1]) =="
-         "     {name: \"b\", address: \"127.0.0.1:%d\", status: \"Ready\"}"
-         " and (.chains | map(sort | add)) == [range(%d) | \"abc\"]'"
-         " | grep -q true",
-         a->port, b->port, PARTITIONS);
-
-    for (int rank = 0; rank < REPLICAS; rank++) {
-        char *key = key_with_rank(a, "/key", rank);
-        assert_string_equal(replicas_of(a, key), replicas_of(b, key));
-        assert_int_equal(occurrences(replicas_of(a, key), ":"), REPLICAS);
-    }
-}
-
-/* Neither clients nor strangers on the peer port cause a write to etcd. */
-TEST_CASE(undisturbed_cluster_writes_nothing_to_etcd) {
-    static char noise[100000];
-    const char *strangers[] = {"", "x", "GET / HTTP/1.1\r\n\r\n", noise};
-    const char *query = "get estoraje/view -w fields | grep ModRevision";
-
-    for (size_t i = 0; i < sizeof noise - 1; i++)
-        noise[i] = (char)(1 + random() % 255);
-    cluster_start("abc");
-    load_start("abc", SEAMLESS);
-    long view = status_view(a);
-    char *revision = etcdctl(query);
-
-    for (size_t i = 0; i < COUNT(strangers); i++) {
-        FILE *connection = http_connect(a->peer_port);
-        assert_non_null(connection);
-        http_write(connection, strangers[i], strlen(strangers[i]));
-        assert_int_equal(fgetc(connection), EOF);
-        assert_int_not_equal(ferror(connection) ? errno : 0, EAGAIN);
-        fclose(connection);
-    }
-    load_finish();
-    assert_int_equal(status_view(a), view);
-    assert_string_equal(etcdctl(query), revision);
-}
-
-TEST_CASE(node_forwards_every_kind_of_request) {
     cluster_start("abcd");
-    char *key = key_with_rank(d, "/key", -1);
+    char *entry = text("{name: \"b\", address: \"127.0.0.1:%d\","
+                       " status: \"Ready\", reachable: true}",
+                       b->port);
+
+    expect_json("/_nodes_discovery", text("sort_by(.name)[1] == %s", entry));
+    expect_json("/_cluster_status",
+                text(".epoch > 0 and .moving == false and .etcd == true"
+                     " and (.nodes | sort_by(.name)[1]) == %s"
+                     " and (.partitions | map(unique | length))"
+                     "     == [range(%d) | %d]",
+                     entry, PARTITIONS, REPLICAS));
+    char *plain = http(a->port, "GET /_nodes_discovery_plain", "", NULL).body;
+    assert_int_equal(occurrences(plain, "\n"), 4);
+    assert_int_equal(occurrences(plain, text("127.0.0.1:%d\n", d->port)), 1);
+
+    /* A value is on the nodes that /_nodes names, and on no other. */
+    char *key = key_placed("abc", "");
+    expect_json(text("/_nodes%s", key),
+                text("length == 3 and sort_by(.name)[1] == %s", entry));
+    put(d, key, "stored");
+    for (const char *name = "abc"; *name != '\0'; name++)
+        WAIT_UNTIL(node_stores(node_named(*name), "stored"));
+    assert_false(node_stores(d, "stored"));
+}
+
+TEST_CASE(node_serves_keys_of_which_it_is_no_replica) {
+    enum { TTL = 3 };
+
+    cluster_start("abcd");
+    char *key = key_placed("", "d");
     char *get = text("GET %s", key);
-    char *post = text("POST %s", key);
-    char *delete = text("DELETE %s", key);
-
-    /* A wait of over five seconds has to be forwarded a second time. */
-    FILE *waiter = http_start(d->port, text("%s?wait=25", get), "", NULL);
-    assert_false(http_has_input(waiter, 6000));
-    assert_int_equal(http_status(d->port, get, NULL), 404);
-    struct response created =
-        http(d->port, post, "Content-Type: a/b\r\nTTL: 1000\r\n", "one");
-    char *etag = response_header(created, "ETag");
-    assert_int_equal(created.status, 201);
-    assert_string_equal(request_end(waiter).body, "one");
-
-    struct response head = http(d->port, text("HEAD %s", key), "", NULL);
+    int64_t written_at = now_ms();
+    struct response written =
+        http_expect(d->port, text("POST %s", key),
+                    text("Content-Type: a/b\r\nTTL: %d\r\n", TTL), "one", 200);
+    char *etag = response_header(written, "ETag");
+    struct response head =
+        http_expect(d->port, text("HEAD %s", key), "", NULL, 200);
     assert_string_equal(response_header(head, "ETag"), etag);
     assert_string_equal(response_header(head, "Content-Type"), "a/b");
     assert_string_equal(response_header(head, "Content-Length"), "3");
-    assert_in_range(atoi(response_header(head, "TTL")), 900, 1001);
+    http_expect(d->port, get, text("If-None-Match: %s\r\n", etag), NULL, 304);
+    http_expect(b->port, get, text("If-None-Match: %s\r\n", etag), NULL, 304);
+    WAIT_UNTIL((sleep_ms(50), http_status(d->port, get, NULL) == 404));
+    assert_true(now_ms() - written_at >= TTL * 1000);
 
-    char *if_match = text("If-Match: %s\r\n", etag);
-    char *if_none_match = text("If-None-Match: %s\r\n", etag);
-    assert_int_equal(http(d->port, get, if_none_match, NULL).status, 304);
-    assert_int_equal(http(d->port, post, if_none_match, "no").status, 412);
-    assert_int_equal(http(d->port, post, if_match, "two").status, 204);
-    assert_int_equal(http(d->port, get, if_match, NULL).status, 412);
-    assert_int_equal(http(d->port, delete, if_match, NULL).status, 412);
-    expect_read(d, key, "two");
-    assert_int_equal(http_status(d->port, delete, NULL), 204);
-    assert_int_equal(http_status(d->port, delete, NULL), 404);
-
-    /* Node d has no replica of about a quarter of these keys. */
-    bulk_put(d, 100, 100);
-    bulk_put(d, 30, 200000);
-    bulk_expect(d, 30, 200000);
-    char *listing = http(d->port, "GET /?list&prefix=bulk/100/", "", NULL).body;
-    assert_int_equal(occurrences(listing, "\n"), 100);
-    for (int i = 0; i < 100; i++)
-        assert_int_equal(occurrences(listing, text("/%05d\n", i)), 1);
+    char *value = repeated('v', 16 * MIB);
+    put(d, key, value);
+    expect_read(d, key, value);
+    put(d, key, "");
+    expect_read(d, key, "");
+    put(d, key, NULL);
+    expect_read(d, key, NULL);
 }
 
-/* The values that d fetches for its readers share a link with the records of
- * other partitions, and there are always more of them than the link takes. */
-TEST_CASE(forwarded_reads_do_not_starve_writes) {
-    cluster_create();
-    a->prefix = b->prefix = c->prefix = d->prefix = PLAIN_SERVER;
-    cluster_add("abcd");
-    load_start("abc", BUSY);
-    char *key = key_with_rank(d, "/key", -1);
-    put(a, key, repeated('v', 60000));
+/* Node a allows few descriptors. When b restarts, it needs new links to a. */
+TEST_CASE(idle_clients_do_not_keep_other_nodes_out) {
+    FILE *idlers[600];
 
-    process_start("exec wrk -t1 -c200 -d60 http://127.0.0.1:%d%s >wrk.log",
-                  d->port, key);
-    WAIT_UNTIL(strstr(http(d->port, "GET /_metrics", "", NULL).body,
-                      "\nestoraje_clients 20") != NULL);
-    load_finish();
+    cluster_create();
+    a->prefix = "sh -c 'ulimit -n 512 && exec \"$@\"' sh";
+    cluster_add("abc");
+    cluster_kill("bc");
+
+    /* Half of the clients have made a request, and half have sent nothing. */
+    for (size_t i = 0; i < COUNT(idlers); i++) {
+        idlers[i] = http_connect(a->port);
+        if (i % 2 == 0)
+            http_send(idlers[i], "GET /_health", "", NULL, 0);
+    }
+
+    node_start(b);
+    load_start("b", SEAMLESS);
+    load_stop();
+    for (size_t i = 0; i < COUNT(idlers); i++)
+        fclose(idlers[i]);
 }
 
 /* ---- Joining and leaving */
 
-TEST_CASE(nodes_join_and_leave_unnoticed) {
+/* Check a listing, and then probe a node as fast as possible for a while. */
+static void watch(const struct node *node) {
+    enum { PROBING_MS = 100 };
+    struct batch deleted = {.prefix = "/deleted/"};
+
+    batch_expect_listed(node, old_keys);
+    batch_expect_listed(node, deleted);
+    for (int64_t end = now_ms() + PROBING_MS; now_ms() < end; sleep_ms(1))
+        assert_true(is_ready(node));
+}
+
+/* Expect that a node exits with 0, and does so again at its next start. */
+static void expect_dismissal(struct node *node) {
+    assert_int_equal(node_wait(node), 0);
+    node_spawn(node);
+    assert_int_equal(node_wait(node), 0);
+}
+
+/* In the end, the keys are only on nodes that were not there at first. */
+TEST_CASE(all_nodes_are_exchanged_unnoticed) {
+    struct batch deleted = {"/deleted/", 20, 100};
+
     cluster_start("abc");
-    load_start("bc", SEAMLESS);
-    cluster_add("de");
-    assert_int_equal(decommission(b, "nobody"), 404);
+    batch_put(a, old_keys);
+    batch_put(a, deleted);
+    batch_delete(a, deleted);
+    load_start("abc", MOVING);
+    cluster_spawn("de");
+    WAIT_UNTIL((watch(a), cluster_is_settled()));
+    load_stop();
 
-    etcd_kill_leader();
-    assert_int_equal(decommission(b, "a"), 202);
-    assert_int_equal(decommission(d, "d"), 202);
-    assert_int_equal(node_wait(a), 0);
-    assert_int_equal(node_wait(d), 0);
+    load_start("de", MOVING);
+    node_spawn(f);
+    assert_int_equal(remove_node(d, "nobody"), 404);
+    assert_int_equal(remove_node(d, "a"), 200);
+    assert_int_equal(remove_node(b, "b"), 200);
+    assert_int_equal(remove_node(e, "c"), 200);
+    for (const char *name = "abc"; *name != '\0'; name++) {
+        WAIT_UNTIL((watch(d), !process_is_running(node_named(*name)->pid)));
+        expect_dismissal(node_named(*name));
+    }
     cluster_settle();
-    load_finish();
-    assert_int_equal(node_logged(b, "a is leaving"), 1);
-    assert_int_equal(node_logged(b, "a has been decommissioned"), 1);
-}
+    batch_expect(f, old_keys);
 
-/* While partitions move, all nodes propose views, and one of them may lose for
- * many seconds in a row. The head b is due to retire once its chain has four
- * replicas, but must not keep its writes waiting until it wins. */
-TEST_CASE(head_that_keeps_losing_in_etcd_takes_writes) {
-    cluster_create();
-    b->can_have_faults = true;
-    cluster_add("abcd");
-    char *key = key_with_rank(b, "/key", 0);
-    load_start("acd", SEAMLESS);
-
-    node_fault(b, "lost-race", true);
-    assert_int_equal(decommission(a, "b"), 202);
-    WAIT_UNTIL(occurrences(replicas_of(b, key), ":") == REPLICAS + 1);
-    put(a, key, "forwarded");
-    put(b, key, "direct");
-    assert_int_equal(rank_of(b, key), 0);
-
-    node_fault(b, "lost-race", false);
-    assert_int_equal(node_wait(b), 0);
-    expect_read(a, key, "direct");
+    assert_int_equal(remove_node(d, "f"), 200);
+    assert_int_equal(remove_node(d, "e"), 409);
+    expect_dismissal(f);
     load_finish();
 }
 
-/* A head that is stopping has only seconds to leave its chains. It must not
- * start more writes, because it would have to wait for them. */
-TEST_CASE(stopping_head_leaves_its_writes_to_the_next_head) {
-    enum { LOSING_MS = 500 };
-
-    cluster_create();
-    b->can_have_faults = true;
-    cluster_add("abc");
-    char *key = key_with_rank(b, "/key", 0);
-
-    /* A listing waits until all epochs are active, so that b can hand over. */
-    http_expect(b->port, "GET /?list", "", NULL, 200);
-    node_fault(b, "lost-race", true);
-    kill(b->pid, SIGTERM);
-    WAIT_UNTIL(node_logged(b, "stopping") > 0);
-    FILE *writer = http_start(a->port, text("PUT %s", key), "", "value");
-    assert_false(http_has_input(writer, LOSING_MS));
-
-    node_fault(b, "lost-race", false);
-    assert_int_equal(request_end(writer).status, 201);
-    assert_int_equal(node_wait(b), 0);
-}
-
-TEST_CASE(dead_node_is_decommissioned) {
+/* Node d learns only at its next start that it has been removed. */
+TEST_CASE(dead_node_is_removed_before_any_other) {
     cluster_start("abcd");
-    load_start("bcd", FAILOVER);
-    node_kill(a);
-    WAIT_UNTIL(status_has(b, "\"Down\""));
-    assert_int_equal(decommission(b, "a"), 202);
-    cluster_settle();
-    load_finish();
-}
-
-/* When c wakes up, it reads the request while its view still has d. In the next
- * view that c sees, e has the slot of d. */
-TEST_CASE(late_decommission_spares_the_next_node_in_the_slot) {
-    cluster_start("abcd");
+    batch_put(a, old_keys);
+    load_start("abc", MOVING);
     node_kill(d);
-    WAIT_UNTIL(status_chains_with(c, d) == 0);
+    await_unreachable(a, 1);
+    sleep_ms(2 * MOMENT_MS);
+    assert_int_equal(remove_node(a, "b"), 409);
+    assert_int_equal(remove_node(a, "d"), 200);
+    WAIT_UNTIL((watch(b), cluster_is_settled()));
+    assert_int_equal(remove_node(a, "d"), 404);
+    for (const char *name = "abc"; *name != '\0'; name++)
+        batch_await(node_named(*name), old_keys);
 
-    /* No newer view may reach c before the request. So the old links have to
-     * close, and the new ones have to queue behind a few strangers. */
-    kill(c->pid, SIGSTOP);
-    for (int i = 0; i < 3; i++)
-        assert_non_null(http_connect(c->peer_port));
-    WAIT_UNTIL(node_logged(a, "c is down") && node_logged(b, "c is down"));
-    FILE *late = http_start(c->port, "DELETE /_nodes/delete/d", "", NULL);
-    assert_int_equal(decommission(a, "d"), 202);
-    WAIT_UNTIL(node_logged(a, "d has been decommissioned"));
-    node_spawn(e);
-    WAIT_UNTIL(status_view(e) > 0);
+    node_spawn(d);
+    expect_dismissal(d);
 
-    kill(c->pid, SIGCONT);
-    assert_int_equal(request_end(late).status, 404);
+    /* With an empty directory, it is a new node. */
+    MUST("rm -r d");
+    cluster_add("d");
+    load_finish();
+}
+
+/* While a and b are frozen, the move cannot finish before d dies. */
+TEST_CASE(dead_newcomer_holds_up_moves_until_it_is_removed) {
+    cluster_start("abc");
+    batch_put(a, old_keys);
+    kill(a->pid, SIGSTOP);
+    kill(b->pid, SIGSTOP);
+    node_spawn(d);
+    WAIT_UNTIL(status_has(c, "Joining"));
+    node_kill(d);
+    kill(a->pid, SIGCONT);
+    kill(b->pid, SIGCONT);
+    WAIT_UNTIL(is_ready(a) && is_ready(b) && is_ready(c));
+
+    load_start("abc", MOVING);
+    node_start(e);
+    sleep_ms(2 * MOMENT_MS);
+    assert_int_equal(occurrences(json_get(a, "/_nodes_discovery"), "Joining"),
+                     2);
+    assert_int_equal(remove_node(a, "d"), 200);
     cluster_settle();
-    assert_int_equal(node_logged(a, "e is leaving"), 0);
+    batch_expect(e, old_keys);
+    load_finish();
 }
 
 /* The second process has another address and an empty directory. */
 TEST_CASE(new_process_takes_over_a_name) {
     cluster_start("abc");
-    load_start("ab", FAILOVER);
+    batch_put(a, old_keys);
+    load_start("ab", MOVING);
     d->flags = text("%s -name c", d->flags);
     node_spawn(d);
-    assert_int_equal(node_wait(c), 3);
-    assert_int_equal(node_logged(c, "taken over"), 1);
-    cluster_settle();
+    expect_dismissal(c);
+    WAIT_UNTIL((watch(a), cluster_is_settled()));
+    assert_true(node_stores(d, "/old/00000"));
+    assert_true(status_has(a, text("127.0.0.1:%d", d->port)));
     load_finish();
 }
 
-/* ---- Restarting */
-
-/* The saved views have only addresses that are no longer right. */
-TEST_CASE(all_nodes_move_to_new_addresses) {
+TEST_CASE(nodes_change_their_addresses) {
     cluster_start("abc");
-    bulk_put(a, 100, 100);
-    assert_int_equal(http(a->port, "PUT /lock", "TTL: 1\r\n", "").status, 201);
-    cluster_kill("abc");
-    for (const char *name = "abc"; *name != '\0'; name++) {
-        node_named(*name)->port = port_reserve();
-        node_named(*name)->peer_port = port_reserve();
-    }
-    cluster_add("abc");
-    bulk_expect(b, 100, 100);
-    WAIT_UNTIL(http_status(b->port, "GET /lock", NULL) == 404);
-}
-
-TEST_CASE(rolling_restart_goes_unnoticed) {
-    static const char *const others[] = {"bc", "ac", "ab"};
-
-    cluster_start("abc");
-    for (size_t i = 0; i < COUNT(others); i++) {
-        struct node *node = node_named("abc"[i]);
-
-        load_start(others[i], SEAMLESS);
-        node_stop(node);
-        load_progress();
-        node_spawn(node);
-        cluster_settle();
-        load_finish();
-    }
-}
-
-/* Node a is the head of both keys when it dies, and b is not a replica. */
-TEST_CASE(waiting_and_expiry_outlive_the_head) {
-    enum { TTL = 3 };
-    char *key;
-    int attempt = 0;
-
-    cluster_start("abcd");
-    do {
-        assert_true(attempt < 1000);
-        key = key_with_rank(a, text("/%d-", attempt++), 0);
-    } while (rank_of(b, key) >= 0);
-    char *lock = key_with_rank(a, "/lock", 0);
-
-    FILE *waiter = http_start(b->port, text("GET %s?wait=25", key), "", NULL);
-    int64_t locked_at = now_ms();
-    struct response old =
-        http(b->port, text("PUT %s", lock), text("TTL: %d\r\n", TTL), "mine");
-    assert_int_equal(old.status, 201);
-    node_kill(a);
-
-    struct response expired = http(c->port, text("GET %s?wait=25", lock),
-                                   "If-None-Match: *\r\n", NULL);
-    assert_int_equal(expired.status, 404);
-    assert_true(now_ms() - locked_at >= TTL * 1000);
-    put(c, key, "news");
-    assert_string_equal(request_end(waiter).body, "news");
-
-    /* An ETag is a fencing token, so it increases under the new head too. */
-    struct response new = http(b->port, text("PUT %s", lock), "", "yours");
-    assert_true(
-        strcmp(response_header(new, "ETag"), response_header(old, "ETag")) > 0);
-}
-
-/* `make test` builds $ESTORAJE_NEXT with the next protocol number. */
-TEST_CASE(node_with_another_protocol_is_refused_in_one_line) {
-    cluster_start("abc");
-    load_start("ab", FAILOVER);
+    batch_put(a, old_keys);
+    load_start("ab", MOVING);
     node_kill(c);
-    c->prefix = "sh -c 'exec \"$ESTORAJE_NEXT\" \"$@\"'";
-    node_spawn(c);
-    WAIT_UNTIL(status_chains_with(a, c) == 0);
-    WAIT_UNTIL(node_logged(c, "is unavailable: it") > 0);
-
-    assert_int_equal(node_logged(a, "c speaks protocol"), 1);
-    assert_int_equal(node_logged(c, "a speaks protocol"), 1);
-    assert_int_equal(node_logged(c, "we hear nothing"), 0);
-
-    node_stop(c);
-    c->prefix = "";
+    c->port = port_reserve();
     cluster_add("c");
+    assert_true(status_has(a, text("127.0.0.1:%d", c->port)));
     load_finish();
+
+    /* Now each address in the saved views leads to the wrong node. */
+    cluster_kill("abc");
+    int first_port = a->port;
+    a->port = b->port;
+    b->port = c->port;
+    c->port = first_port;
+    cluster_add("abc");
+    batch_expect(b, old_keys);
 }

@@ -14,12 +14,14 @@ static bool namespace_is_possible(void) {
 /* Before main() begins, start this program again in the namespace. */
 __attribute__((constructor)) static void namespace_enter(void) {
     setenv("PATH", text("%s:/usr/sbin:/sbin", getenv("PATH")), true);
+    if (getenv("IN_NAMESPACE") != NULL && system("ip link set lo up") != 0)
+        exit(1);
     if (getenv("IN_NAMESPACE") == NULL && namespace_is_possible())
         execlp("unshare", "unshare", "-rn", "env", "IN_NAMESPACE=1",
                realpath("/proc/self/exe", NULL), (char *)NULL);
 }
 
-void namespace_require(void) {
+static void namespace_require(void) {
     if (getenv("IN_NAMESPACE") == NULL)
         test_skip("this system does not allow `unshare -rn` with veth and nft");
     etcd_host = "0.0.0.0";
@@ -27,7 +29,7 @@ void namespace_require(void) {
 
 /* Give a node a machine. Both ends of its cable are named after its address,
  * which is never reused, because a namespace takes a while to disappear. */
-static void machine_create(struct node *node, const char *prefix) {
+static void machine_create(struct node *node) {
     static int count = 1;
     char *host = text("10.0.0.%d", ++count);
     char *marker = text("%s.machine", node->name);
@@ -36,8 +38,8 @@ static void machine_create(struct node *node, const char *prefix) {
 
     WAIT_UNTIL(access(marker, F_OK) == 0);
     node->host = host;
-    node->prefix = text("nsenter -t %d -n %s", (int)pid, prefix);
-    node->flags = text("-etcd %s -host %s", etcd_urls(ROUTER), host);
+    node->prefix = text("nsenter -t %d -n", (int)pid);
+    node->flags = text("-etcd http://" ROUTER ":%d -host %s", etcd.port, host);
     MUST("ip link add name %s up type veth peer name %s netns %d &&"
          " ip route add %s dev %s src " ROUTER,
          host, host, (int)pid, host, host);
@@ -54,25 +56,27 @@ void network_repair(void) {
         " add chain ip router input { type filter hook input priority 0; }'");
 }
 
-void network_create(const char *prefix) {
+void network_create(void) {
     namespace_require();
-    MUST("ip link set lo up && ip address replace " ROUTER " dev lo &&"
+    MUST("ip address replace " ROUTER " dev lo &&"
          " echo 1 >/proc/sys/net/ipv4/ip_forward");
     network_repair();
     cluster_create();
     for (const char *name = "abcd"; *name != '\0'; name++)
-        machine_create(node_named(*name), prefix);
-}
-
-void network_start(const char *prefix) {
-    network_create(prefix);
-    cluster_add("abc");
+        machine_create(node_named(*name));
 }
 
 void network_break(const struct node *from, const struct node *to,
                    const char *statement) {
     MUST("nft add rule ip router forward ip saddr %s ip daddr %s %s",
          from->host, to->host, statement);
+}
+
+void network_isolate(const struct node *node) {
+    MUST("nft 'add rule ip router forward ip saddr %s drop;"
+         " add rule ip router forward ip daddr %s drop;"
+         " add rule ip router input ip saddr %s tcp sport != %d drop'",
+         node->host, node->host, node->host, node->port);
 }
 
 void network_limit(const struct node *node, const char *rate) {
@@ -84,9 +88,4 @@ void network_await_transfer(const struct node *node) {
     WAIT_UNTIL(shell("tc -s qdisc show dev %s |"
                      " awk '/Sent/ { sent = $2 } END { exit sent < %zu }'",
                      node->host, MIB) == 0);
-}
-
-void network_limit_all(const char *rate) {
-    for (const char *name = "abcd"; *name != '\0'; name++)
-        network_limit(node_named(*name), rate);
 }

@@ -11,25 +11,22 @@
 
 #include "cluster.h"
 
-/* Skip the test unless this system has allowed us to enter the namespace. */
-void namespace_require(void);
-
-/* Start etcd, and prepare machines for a to d, which will run with `prefix`. */
-void network_create(const char *prefix);
-
-/* Call network_create(), and start a, b and c. */
-void network_start(const char *prefix);
+/* Call cluster_create(), and prepare machines for a to d. The test is skipped
+ * unless this system has allowed us to enter the namespace. */
+void network_create(void);
 
 /* Apply an nft statement, such as "drop", to the packets in one direction. */
 void network_break(const struct node *from, const struct node *to,
                    const char *statement);
 
+/* Cut a node off from the other nodes and from etcd, but not from clients. */
+void network_isolate(const struct node *node);
+
 /* Remove all nft rules. Limits stay as they are. */
 void network_repair(void);
 
-/* Limit what one node, or each node, can receive to a rate such as "10mbit". */
+/* Limit what a node can receive to a rate such as "10mbit". */
 void network_limit(const struct node *node, const char *rate);
-void network_limit_all(const char *rate);
 
 /* Wait until a node has received a MiB since its limit was set. */
 void network_await_transfer(const struct node *node);

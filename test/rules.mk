@@ -23,9 +23,9 @@ SOURCES  := $(filter-out test/soak.c,$(shell grep -l '^TEST_CASE' test/*.c))
 PROGRAMS := $(SOURCES:%.c=build/%)
 CLUSTERS := $(filter build/test/cluster_%,$(PROGRAMS))
 
-# These programs flood clusters with clients or with large values. Beside other
+# This program floods clusters with clients and with large values. Beside other
 # programs, a node could miss its deadlines for want of a processor.
-FLOODS := $(addprefix build/test/cluster_,congestion memory overload)
+FLOODS := build/test/cluster_floods
 
 # The slow programs start first.
 SLOW  := $(filter-out $(FLOODS),$(CLUSTERS) build/test/storage)
@@ -36,9 +36,9 @@ test: ## Run the tests (or one program: make test-http ONLY='*chunk*')
 	@$(MAKE) -s -j2 $(SERVER) $(SLOW) $(QUICK)
 	@$(RUN) $(SLOW) $(QUICK)
 test-floods:
-	@echo 'The floods take about five minutes.'
+	@echo 'The floods take about three minutes.'
 	@$(MAKE) -s -j2 $(SERVER) $(FLOODS)
-	@JOBS=1 $(RUN) $(FLOODS)
+	@$(RUN) $(FLOODS)
 test-%: build/test/% $(SERVER)
 	@$(RUN) $<
 
@@ -53,8 +53,9 @@ plain-server: | tools
 
 $(PROGRAMS): build/%: %.c $(HARNESS) | tools
 	@$(ANNOUNCE) && $(COMPILE) -O0 -o $@ $(filter %.c,$^) $(CMOCKA)
-$(CLUSTERS): test/cluster.c | plain-server
-build/test/cluster_congestion build/test/cluster_network: test/network.c
+$(CLUSTERS): test/cluster.c
+$(FLOODS): | plain-server
+$(FLOODS) build/test/cluster_network: test/network.c
 build/faults.so: test/faults.c | tools
 	@$(ANNOUNCE) && $(COMPILE) -shared -fPIC -o $@ $< -ldl
 $(SANITIZED): $(PROGRAM) | tools

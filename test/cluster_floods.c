@@ -1,0 +1,238 @@
+/*
+ * cluster_floods.c - Clients ask for more than a cluster can do.
+ *
+ * A flood may make the cluster slow, and may cause 503 and 504. It must not
+ * cause a wrong answer or an exit, or make reads of small values fail. Memory
+ * must stay within its limit, and service must be normal five seconds later.
+ *
+ * A flood keeps two cores busy, so `make test-floods` runs this program alone.
+ */
+#include "network.h"
+
+#include <sys/socket.h>
+
+#define RECOVERY_MS 5000
+
+/* This prefix makes a node run $ESTORAJE_PLAIN, which is built without
+ * sanitizers. With them, a node is far slower, and needs far more memory. */
+#define PLAIN_SERVER "sh -c 'exec \"${ESTORAJE_PLAIN:-$0}\" \"$@\"'"
+
+static void plain_cluster_add(const char *names) {
+    for (const char *name = names; *name != '\0'; name++) {
+        struct node *node = node_named(*name);
+
+        node->prefix = text("%s " PLAIN_SERVER, node->prefix);
+    }
+    cluster_add(names);
+}
+
+/* Have `clients` clients make `count` requests to a node, and return how many
+ * got 200. All others must get 503 or 504. The target of each is `path` and a
+ * number. They upload `len` bytes, or download if `len` is 0. */
+static int flood(const struct node *node, const char *path, int clients,
+                 int count, size_t len) {
+    enum { FLOOD_MS_MAX = 120000 };
+    const char *host = node->host != NULL ? node->host : "127.0.0.1";
+    int64_t give_up_at = now_ms() + FLOOD_MS_MAX;
+
+    MUST("head -c %zu /dev/zero >value", len);
+    pid_t curl = process_start(
+        "exec curl -s --parallel --parallel-immediate --parallel-max %d"
+        " -H Expect: %s -o /dev/null -w '(%%{http_code})'"
+        " '%s:%d%s[1-%d]' >flood.out 2>curl.log",
+        clients, len > 0 ? "-T value" : "", host, node->port, path, count);
+    while (process_is_running(curl) && now_ms() < give_up_at)
+        sleep_ms(50);
+    assert_int_equal(process_wait(curl), 0);
+
+    char *output = file_read("flood.out", NULL);
+    int served = occurrences(output, "(200)");
+    int shed = occurrences(output, "(503)") + occurrences(output, "(504)");
+    EXPECT(served + shed == count, "the flood got:\n%s", output);
+    print_message("The flood had %d of %d requests served.\n", served, count);
+    return served;
+}
+
+/* End the load that has run during a flood of so many clients. Then check the
+ * memory of a, b and c, and that service is normal again. */
+static void flood_finish(size_t clients) {
+    int64_t normal_at = now_ms() + RECOVERY_MS;
+    struct batch large = {"/afterwards/", 4, 4 * MIB};
+
+    load_stop();
+    for (const char *name = "abc"; *name != '\0'; name++) {
+        size_t kib = node_statistic(node_named(*name), "status", "VmHWM:");
+
+        print_message("Node %c has needed %zu MiB.\n", *name, kib / 1024);
+        assert_in_range(kib * 1024, 0, 512 * MIB + clients * MIB / 2);
+    }
+    if (now_ms() < normal_at)
+        sleep_ms(normal_at - now_ms());
+    load_start("abc", SEAMLESS);
+    load_finish();
+    batch_put(a, large);
+    batch_expect(b, large);
+}
+
+/* ---- Large values */
+
+/* With four nodes, a also has to fetch some of these values from others. */
+TEST_CASE(many_clients_transfer_the_largest_values) {
+    enum { CLIENTS = 48 };
+
+    cluster_create();
+    plain_cluster_add("abcd");
+    load_start("abcd", FLOODED);
+    WAIT_UNTIL(flood(a, "/huge", CLIENTS, CLIENTS, 16 * MIB) == CLIENTS);
+    int served = flood(a, "/huge", CLIENTS, CLIENTS, 0);
+    assert_in_range(served, CLIENTS / 2, CLIENTS);
+    flood_finish(CLIENTS);
+}
+
+/* What is meant for the frozen node must not pile up on the others. */
+TEST_CASE(flood_does_not_wait_for_a_frozen_node) {
+    enum { CLIENTS = 16, VALUES = 800 };
+
+    cluster_create();
+    plain_cluster_add("abc");
+    load_start("ab", FLOODED);
+    kill(c->pid, SIGSTOP);
+    assert_int_equal(flood(a, "/hot?", CLIENTS, VALUES, MIB), VALUES);
+    kill(c->pid, SIGCONT);
+
+    /* Compaction may have fallen behind, but must catch up. */
+    WAIT_UNTIL(node_metric(a, "log_bytes") < 8 * MIB);
+    flood_finish(CLIENTS);
+}
+
+/* The disks of b and c are slower than those that estoraje is made for. */
+TEST_CASE(slow_disks_go_on_doing_useful_work) {
+    enum { CLIENTS = 128, VALUES = 200 };
+
+    cluster_create();
+    plain_cluster_add("abc");
+    load_start("abc", FLOODED);
+    node_fault(b, "slow-disk", true);
+    node_fault(c, "slow-disk", true);
+    assert_in_range(flood(a, "/flood", CLIENTS, VALUES, MIB), VALUES / 4,
+                    VALUES);
+    flood_finish(CLIENTS);
+}
+
+/* The flood may cause any error here, since these links are far too slow. */
+TEST_CASE(cluster_heals_after_a_flood_on_slow_links) {
+    enum { CLIENTS = 16 };
+
+    network_create();
+    plain_cluster_add("abc");
+    load_start("abc", OUTAGE);
+    network_limit(b, "20mbit");
+    network_limit(c, "20mbit");
+    assert_in_range(flood(a, "/flood", CLIENTS, CLIENTS, 4 * MIB), 0,
+                    CLIENTS - 1);
+    network_limit(b, "10gbit");
+    network_limit(c, "10gbit");
+    flood_finish(CLIENTS);
+}
+
+/* ---- Clients that give up */
+
+/* Send a request on many connections, and reset them all a moment later. */
+static void requests_abandon(const char *request, int count, int patience_ms) {
+    struct linger reset = {.l_onoff = 1};
+    FILE *clients[count];
+
+    for (int i = 0; i < count; i++) {
+        clients[i] = http_connect(a->port);
+        send(fileno(clients[i]), request, strlen(request), MSG_DONTWAIT);
+    }
+    sleep_ms(patience_ms);
+    for (int i = count - 1; i >= 0; i--) {
+        int fd = fileno(clients[i]);
+
+        setsockopt(fd, SOL_SOCKET, SO_LINGER, &reset, sizeof reset);
+        fclose(clients[i]);
+    }
+}
+
+/* A client that has gone makes room for the next one, but the work that it has
+ * caused must not pile up. Node d is needed so that a fetches from others. */
+TEST_CASE(storm_of_retries_ends_with_its_cause) {
+    enum { CLIENTS = 400, ROUNDS = 4, PATIENCE_OF_CLIENTS_MS = 700 };
+    const char *value = repeated('v', 400000);
+
+    cluster_create();
+    plain_cluster_add("abcd");
+    char *key = key_placed("", "a");
+    put(a, key, repeated('v', 16 * MIB));
+    char *download = text("GET %s HTTP/1.0\r\n\r\n", key);
+    char *upload = text("PUT /key HTTP/1.0\r\nContent-Length: %zu\r\n\r\n%s",
+                        strlen(value), value);
+
+    load_start("abcd", FLOODED);
+    for (int round = 0; round < ROUNDS; round++) {
+        requests_abandon(download, CLIENTS, PATIENCE_OF_CLIENTS_MS);
+        requests_abandon(upload, CLIENTS, PATIENCE_OF_CLIENTS_MS);
+    }
+    flood_finish(CLIENTS);
+}
+
+/* ---- Small values */
+
+/* Run wrk, and expect no error. */
+static void wrk(const struct node *node, const char *flags, const char *key) {
+    MUST("wrk -t1 --timeout 10 %s http://127.0.0.1:%d%s >wrk.log", flags,
+         node->port, key);
+    MUST("grep -q Requests/sec wrk.log && ! grep -Eq 'Non-2xx|errors' wrk.log");
+}
+
+/* There are always more values for a than its links take at once. */
+TEST_CASE(crowd_of_readers_does_not_starve_writes) {
+    enum { CLIENTS = 800 };
+
+    cluster_create();
+    plain_cluster_add("abcd");
+    char *key = key_placed("", "a");
+    put(a, key, repeated('v', 65536));
+    load_start("abcd", MOVING);
+    wrk(a, text("-c%d -d4", CLIENTS), key);
+    flood_finish(CLIENTS);
+}
+
+/* Return the percentage of a core that a node's event loop uses for a while. */
+static size_t processor_percent(const struct node *node, size_t duration_ms) {
+    size_t before_ns = node_statistic(node, "schedstat", "");
+
+    sleep_ms((int64_t)duration_ms);
+    size_t used_ns = node_statistic(node, "schedstat", "") - before_ns;
+    return used_ns / 10000 / duration_ms;
+}
+
+/* A standalone node takes the keys fastest. It then founds a cluster. */
+TEST_CASE(million_keys_move_and_then_cost_nothing) {
+    enum { KEYS = 1000000, WALK_PAUSE_MS = 10000, MOVE_MS_MAX = 150000 };
+
+    cluster_create();
+    a->can_have_faults = b->can_have_faults = false;
+    a->prefix = b->prefix = PLAIN_SERVER;
+    b->flags = text("%s -sync second", b->flags);
+    a->flags = "-sync second";
+    node_start(a);
+    http_expect_many(a->port, "PUT /key", "value", KEYS, 200);
+    node_stop(a);
+
+    a->flags = b->flags;
+    node_spawn(a);
+    WAIT_UNTIL(status_has(a, "\"name\":\"a\""));
+    node_start(b);
+    WAIT_UNTIL(is_ready(a));
+    load_start("ab", MOVING);
+    for (int64_t end = now_ms() + MOVE_MS_MAX; !cluster_is_settled();
+         sleep_ms(200))
+        assert_true(now_ms() < end);
+    load_finish();
+    assert_true(node_metric(b, "keys") >= KEYS);
+
+    /* The nodes first confirm all keys once more, in the new epoch. */
+    WAIT_UNTIL(processor_percent(a, WALK_PAUSE_MS) < 2);
+}

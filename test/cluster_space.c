@@ -1,0 +1,205 @@
+/*
+ * cluster_space.c - Full disks, space that comes back, and idle clusters.
+ *
+ * These events take minutes, so the tests let the nodes' clocks run fast.
+ */
+#include "cluster.h"
+
+#define MINUTE      60
+#define RESERVE_MIB 64
+
+/* ---- An idle cluster */
+
+/* Return the sizes and times of the nodes' files, and etcd's revision. */
+static char *disks_describe(const char *names) {
+    char *description = etcdctl("get estoraje/view -w fields | grep Revision");
+
+    for (const char *name = names; *name != '\0'; name++) {
+        shell("stat -c '%%n %%s %%y' '%s'/* >files 2>&1",
+              node_directory(node_named(*name)));
+        description = text("%s%s", description, file_read("files", NULL));
+    }
+    return description;
+}
+
+static size_t bytes_read(const char *names) {
+    size_t bytes = 0;
+
+    for (const char *name = names; *name != '\0'; name++)
+        bytes += node_statistic(node_named(*name), "io", "rchar:");
+    return bytes;
+}
+
+/* Return whether the nodes write nothing and send no values during several
+ * walks. They would have to read a value to send it, and each test has values
+ * of a MiB. The rest of what they read is far less. */
+static bool stays_idle(const char *names) {
+    char *disks = disks_describe(names);
+    size_t bytes = bytes_read(names);
+
+    cluster_pass_time(MINUTE);
+    return bytes_read(names) - bytes < MIB &&
+           strcmp(disks_describe(names), disks) == 0;
+}
+
+/* Let time pass until the condition holds. Fail if that takes too long. */
+#define WITHIN_MINUTES(minutes, condition)                               \
+    for (int seconds = 0; !(condition); seconds += 5) {                  \
+        EXPECT(seconds < MINUTE * (minutes), "%d minutes later, not %s", \
+               minutes, #condition);                                     \
+        cluster_pass_time(5);                                            \
+    }
+
+/* ---- Garbage and tombstones */
+
+/* The logs are at most twice their live data, plus a MiB for each that has had
+ * any garbage. The tests leave so much garbage in all or none of a log that
+ * little more than the live data may remain. */
+static bool has_at_most(const struct node *node, size_t live_bytes) {
+    return node_metric(node, "log_bytes") < (double)(2 * live_bytes + 2 * MIB);
+}
+
+static bool all_have_keys(int count) {
+    return node_metric(a, "keys") == count && node_metric(b, "keys") == count &&
+           node_metric(c, "keys") == count;
+}
+
+/* Node c sleeps through the delete and the expiry, for much longer than a
+ * tombstone is normally kept. It then returns with the old values. */
+TEST_CASE(space_comes_back_and_deleted_keys_do_not) {
+    struct batch deleted = {"/gone/deleted/", 4, 4 * MIB};
+    struct batch kept = {"/kept/", 1, MIB};
+    struct batch nothing = {.prefix = "/gone/"};
+
+    cluster_start("abc");
+    batch_put(a, deleted);
+    batch_await(c, deleted);
+    WAIT_UNTIL(stays_idle("abc"));
+    put(a, "/gone/expired", "older-value");
+    WAIT_UNTIL(node_stores(c, "older-value"));
+    node_kill(c);
+
+    batch_put(a, kept);
+    batch_delete(a, deleted);
+    http_expect(a->port, "PUT /gone/expired", "TTL: 1\r\n",
+                repeated('v', 8 * MIB), 200);
+    WITHIN_MINUTES(5, has_at_most(a, MIB) && has_at_most(b, MIB));
+    WAIT_UNTIL(stays_idle("ab"));
+    cluster_pass_time(6 * MINUTE);
+
+    cluster_add("c");
+    WITHIN_MINUTES(10, all_have_keys(kept.count));
+    assert_true(has_at_most(c, MIB));
+    batch_expect_listed(c, nothing);
+
+    /* What the logs still have of those keys must not bring them back. */
+    cluster_kill("abc");
+    cluster_add("abc");
+    batch_expect_listed(a, nothing);
+    expect_read(c, "/gone/expired", NULL);
+    batch_expect(c, kept);
+}
+
+TEST_CASE(logs_stay_small_with_a_hot_key) {
+    struct batch hot = {"/hot/", 1, 200000};
+
+    cluster_start("abc");
+    load_start("abc", SEAMLESS);
+    for (int i = 0; i < 150; i++)
+        batch_put(a, hot);
+    for (const char *name = "abc"; *name != '\0'; name++)
+        WAIT_UNTIL(has_at_most(node_named(*name), MIB));
+    batch_expect(c, hot);
+    load_finish();
+}
+
+/* ---- Full disks */
+
+#define DISK_MIB (RESERVE_MIB + 32)
+
+/* Let another program take most of the reserve. */
+static void disk_fill(const struct node *node) {
+    MUST("fallocate -l %dM '%s/other'", DISK_MIB - 20, node_directory(node));
+    WAIT_UNTIL(node_metric(node, "disk_full") == 1);
+}
+
+static void disk_free(const struct node *node) {
+    MUST("rm '%s/other'", node_directory(node));
+    WAIT_UNTIL(node_metric(node, "disk_full") == 0);
+}
+
+TEST_CASE(one_full_disk_goes_unnoticed) {
+    struct batch missed = {"/missed/", 8, MIB};
+
+    cluster_create();
+    node_limit_disk(c, DISK_MIB);
+    cluster_add("abc");
+    load_start("ab", SEAMLESS);
+    disk_fill(c);
+    batch_put(a, missed);
+    load_finish();
+    assert_true(node_metric(a, "disk_full") == 0);
+    assert_false(node_stores(c, missed.prefix));
+    batch_expect_listed(c, missed);
+
+    WAIT_UNTIL(stays_idle("abc"));
+    disk_free(c);
+    cluster_pass_time(MINUTE);
+    batch_await(c, missed);
+    assert_int_equal(node_logged(c, "full"), 1);
+    assert_int_equal(node_logged(c, "room"), 1);
+}
+
+/* The clients fill the disks themselves, so deletes can free them. */
+TEST_CASE(two_full_disks_refuse_writes_until_keys_are_deleted) {
+    struct batch filling = {"/filling/", 0, 0};
+    char *value = repeated('v', 2 * MIB);
+    int status = 200;
+
+    cluster_create();
+    node_limit_disk(b, DISK_MIB);
+    node_limit_disk(c, DISK_MIB);
+    cluster_add("abc");
+    load_start("abc", FULL);
+    while (status == 200) {
+        char *line = text("PUT %s%05d", filling.prefix, filling.count++);
+
+        status = http_status(a->port, line, value);
+        sleep_ms(50);
+    }
+    assert_int_equal(status, 507);
+    assert_in_range(filling.count, 4, DISK_MIB / 2);
+
+    /* An empty value is no tombstone, and may not use the reserve. */
+    WAIT_UNTIL(node_metric(b, "disk_full") && node_metric(c, "disk_full"));
+    http_expect(a->port, "PUT /refused", "", "", 507);
+    http_expect(b->port, "PUT /refused", "", "value", 507);
+    expect_read(c, "/filling/00000", value);
+    load_progress();
+
+    batch_delete(b, filling);
+    WAIT_UNTIL(!node_metric(b, "disk_full") && !node_metric(c, "disk_full"));
+    put(a, "/key", value);
+    expect_read(c, "/refused", NULL);
+    load_finish();
+}
+
+TEST_CASE(full_newcomer_holds_up_the_move_until_it_has_room) {
+    struct batch keys = {"/keys/", 100, 100};
+
+    cluster_create();
+    node_limit_disk(d, DISK_MIB);
+    d->prefix = text("%s sh -c 'fallocate -l %dM d/other && exec \"$@\"' sh",
+                     d->prefix, DISK_MIB - 20);
+    cluster_add("abc");
+    batch_put(a, keys);
+    load_start("abc", MOVING);
+    node_start(d);
+    sleep_ms(2 * MOMENT_MS);
+    assert_true(status_has(a, "Joining"));
+
+    disk_free(d);
+    cluster_settle();
+    batch_await(d, keys);
+    load_finish();
+}
