@@ -244,6 +244,7 @@ struct node *node_run(const char *flags) {
     struct node *node = node_new("a");
 
     node->flags = flags;
+    node->can_have_faults = true;
     node_start(node);
     return node;
 }
@@ -300,6 +301,15 @@ double node_metric(const struct node *node, const char *name) {
 
     EXPECT(found != NULL, "node %s has no metric %s", node->name, name);
     return atof(found + strlen(label));
+}
+
+size_t node_io_bytes(const struct node *node, const char *counter) {
+    char *counters = file_read(text("/proc/%d/io", (int)node->pid), NULL);
+    char *found = strstr(counters, counter);
+
+    if (found == NULL)
+        test_skip("there is no /proc/PID/io");
+    return strtoul(found + strlen(counter) + strlen(": "), NULL, 10);
 }
 
 void node_fault(const struct node *node, const char *fault, bool is_on) {
@@ -484,6 +494,15 @@ struct response http_expect(int port, const char *line, const char *headers,
         EXPECT(is_one_line(response.body), "%.99s got the text \"%s\"", line,
                response.body);
     return response;
+}
+
+void http_expect_body(int port, const char *target, const char *body) {
+    struct response response =
+        http_expect(port, text("GET %s", target), "", NULL, 200);
+
+    EXPECT(strcmp(response.body, body) == 0,
+           "%.99s is \"%.99s\", not \"%.99s\"", target, response.body, body);
+    response_free(response);
 }
 
 int http_many(int port, const char *line, const char *headers, const char *body,

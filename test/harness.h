@@ -141,7 +141,7 @@ struct node *node_new(const char *name);
 void node_spawn(struct node *node);
 void node_start(struct node *node);
 
-/* Return a new node named "a" that has been started with these flags. */
+/* Start a node named "a" that can have faults, with these flags. */
 struct node *node_run(const char *flags);
 
 /* Wait until the node has ended, and return its exit code. A crash or a report
@@ -161,6 +161,10 @@ int node_logged(const struct node *node, const char *part);
 
 /* Return the value of the metric estoraje_NAME, which must exist. */
 double node_metric(const struct node *node, const char *name);
+
+/* Return "rchar" or "wchar": how many bytes the node has read or written, on
+ * files and sockets. Skip the test if the kernel does not count them. */
+size_t node_io_bytes(const struct node *node, const char *counter);
 
 /* Switch one of the faults that faults.c lists on or off, at any time. */
 void node_fault(const struct node *node, const char *fault, bool is_on);
@@ -211,6 +215,9 @@ void response_free(struct response response);
  * response must have "Cache-Control: no-cache". */
 struct response http_expect(int port, const char *line, const char *headers,
                             const char *body, int status);
+
+/* Fail the test unless a read of the target, such as "/key", has this body. */
+void http_expect_body(int port, const char *target, const char *body);
 
 /* Make `count` requests, in batches that are pipelined on eight connections.
  * `line` is followed by 0, 1, 2 and so on. Return how many responses have the

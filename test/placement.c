@@ -7,96 +7,43 @@
 
 #define NAME_SETS 20
 
-struct cluster {
-    struct ring_node nodes[NODES_MAX];
-    struct placement placement;
-};
+/* Place the partitions on `count` nodes, whose names depend on `name_set`. */
+static void place(node_set owners[PARTITIONS], int count, int name_set) {
+    const char *names[NODES_MAX] = {NULL};
 
-/* Each letter of `hosts` is a node on the host of that name. */
-static struct cluster cluster_place(const char *hosts, int name_set) {
-    struct cluster cluster = {0};
-
-    for (int i = 0; hosts[i] != '\0'; i++)
-        cluster.nodes[i] = (struct ring_node){
-            .name = text("db%d-%d", name_set, i), .host = text("%c", hosts[i])};
-    ring_place(cluster.nodes, &cluster.placement);
-    return cluster;
+    for (int node = 0; node < count; node++)
+        names[node] = text("db%d-%d", name_set, node);
+    ring_place(names, owners);
 }
 
-static struct cluster cluster_of_size(int count, int name_set) {
-    return cluster_place(text("%.*s", count, "abcdefghijklm"), name_set);
-}
-
-/* Return whether a node is among the first `ranks` owners of a partition. */
-static bool owns(const struct cluster *cluster, int node, int partition,
-                 int ranks) {
-    for (int rank = 0; rank < ranks; rank++) {
-        if (cluster->placement.owners[partition][rank] == node)
-            return true;
-    }
-    return false;
-}
-
-static int load_of(const struct cluster *cluster, int node, int ranks) {
+static int load_of(const node_set owners[PARTITIONS], int node) {
     int load = 0;
 
     for (int partition = 0; partition < PARTITIONS; partition++) {
-        if (owns(cluster, node, partition, ranks))
+        if (owners[partition] & NODE(node))
             load++;
     }
     return load;
 }
 
-/* Expect a load to be close to an even share. Loads are whole numbers, so the
- * limits are rounded outward. */
-static void expect_share(int load, int total, int count, int percent) {
-    int least = total * (100 - percent) / (count * 100);
-    int most = (total * (100 + percent) + count * 100 - 1) / (count * 100);
+TEST_CASE(partitions_have_three_replicas_and_nodes_have_even_shares) {
+    node_set owners[PARTITIONS];
 
-    EXPECT(load >= least && load <= most, "one of %d nodes has %d of %d", count,
-           load, total);
-}
+    for (int count = 1; count <= NODES_MAX; count++) {
+        int copies = count < REPLICAS ? count : REPLICAS;
+        int share = PARTITIONS * copies / count;
+        int slack = share / 5 + 2;
 
-/* A node heads few partitions, so one more or less is a larger fraction. */
-TEST_CASE(replicas_and_heads_are_balanced) {
-    for (int names = 0; names < NAME_SETS; names++) {
-        for (int count = 3; count <= 12; count++) {
-            struct cluster cluster = cluster_of_size(count, names);
-
-            for (int node = 0; node < count; node++) {
-                expect_share(load_of(&cluster, node, REPLICAS),
-                             PARTITIONS * REPLICAS, count, 15);
-                expect_share(load_of(&cluster, node, 1), PARTITIONS, count, 30);
+        for (int name_set = 0; name_set < NAME_SETS; name_set++) {
+            place(owners, count, name_set);
+            for (int p = 0; p < PARTITIONS; p++) {
+                assert_int_equal(__builtin_popcount(owners[p]), copies);
+                assert_int_equal((uint64_t)owners[p] >> count, 0);
             }
-        }
-    }
-}
-
-TEST_CASE(owners_are_on_as_many_hosts_as_possible) {
-    const struct {
-        const char *hosts;
-        int length, different_hosts;
-    } cases[] = {{"a", 1, 1},          {"aa", 2, 1},
-                 {"ab", 2, 2},         {"aaaa", 3, 1},
-                 {"aaab", 3, 2},       {"aabbcc", 3, 3},
-                 {"aaaaaaaabc", 3, 3}, {repeated('a', NODES_MAX), 3, 1}};
-
-    for (size_t i = 0; i < COUNT(cases); i++) {
-        const char *hosts = cases[i].hosts;
-        struct cluster cluster = cluster_place(hosts, 0);
-
-        assert_int_equal(cluster.placement.length, cases[i].length);
-        for (int partition = 0; partition < PARTITIONS; partition++) {
-            char seen[REPLICAS + 1] = "";
-
-            for (int rank = 0; rank < cases[i].length; rank++) {
-                int owner = cluster.placement.owners[partition][rank];
-                assert_in_range(owner, 0, strlen(hosts) - 1);
-                assert_false(owns(&cluster, owner, partition, rank));
-                if (strchr(seen, hosts[owner]) == NULL)
-                    seen[strlen(seen)] = hosts[owner];
-            }
-            assert_int_equal(strlen(seen), cases[i].different_hosts);
+            for (int node = 0; node < count; node++)
+                EXPECT(abs(load_of(owners, node) - share) <= slack,
+                       "one of %d nodes has %d partitions", count,
+                       load_of(owners, node));
         }
     }
 }
@@ -104,41 +51,36 @@ TEST_CASE(owners_are_on_as_many_hosts_as_possible) {
 /* The new node's share has to move. Even loads cost some more movement, but far
  * less than placing the partitions anew would. */
 TEST_CASE(new_node_moves_few_replicas) {
+    node_set before[PARTITIONS], after[PARTITIONS];
+
     for (int count = 3; count < 12; count++) {
         int needed = 0;
         int moved = 0;
 
-        for (int names = 0; names < NAME_SETS; names++) {
-            struct cluster before = cluster_of_size(count, names);
-            struct cluster after = cluster_of_size(count + 1, names);
-
-            needed += load_of(&after, count, REPLICAS);
-            for (int partition = 0; partition < PARTITIONS; partition++) {
-                for (int rank = 0; rank < REPLICAS; rank++) {
-                    int owner = after.placement.owners[partition][rank];
-                    if (!owns(&before, owner, partition, REPLICAS))
-                        moved++;
-                }
-            }
+        for (int name_set = 0; name_set < NAME_SETS; name_set++) {
+            place(before, count, name_set);
+            place(after, count + 1, name_set);
+            needed += load_of(after, count);
+            for (int p = 0; p < PARTITIONS; p++)
+                moved += __builtin_popcount(after[p] & ~before[p]);
         }
         EXPECT(moved <= needed * 5 / 2, "node %d moves %d replicas to get %d",
                count + 1, moved, needed);
     }
 }
 
-TEST_CASE(placement_depends_on_names_and_not_on_slots) {
-    struct cluster dense = cluster_of_size(5, 0);
-    struct cluster sparse = {0};
+TEST_CASE(placement_depends_on_names_and_not_on_their_order) {
+    const char *names[NODES_MAX] = {NULL};
+    node_set dense[PARTITIONS], sparse[PARTITIONS];
 
-    for (int i = 0; i < 5; i++)
-        sparse.nodes[NODES_MAX - 1 - 2 * i] = dense.nodes[i];
-    ring_place(sparse.nodes, &sparse.placement);
-    for (int partition = 0; partition < PARTITIONS; partition++) {
-        for (int rank = 0; rank < REPLICAS; rank++) {
-            int owner = dense.placement.owners[partition][rank];
-            assert_true(
-                owns(&sparse, NODES_MAX - 1 - 2 * owner, partition, REPLICAS));
-        }
+    place(dense, 5, 0);
+    for (int node = 0; node < 5; node++)
+        names[NODES_MAX - 1 - 2 * node] = text("db0-%d", node);
+    ring_place(names, sparse);
+    for (int p = 0; p < PARTITIONS; p++) {
+        for (int node = 0; node < 5; node++)
+            assert_int_equal(dense[p] >> node & 1,
+                             sparse[p] >> (NODES_MAX - 1 - 2 * node) & 1);
     }
 }
 

@@ -1,0 +1,191 @@
+/*
+ * load.c - Large values, and clients that are slow, greedy or too many.
+ *
+ * A node holds a value in memory while it travels. No number of clients may
+ * make that memory grow without bound, or keep small values from being served.
+ * These tests need no flood. Where they switch on the fault fast-clock, the
+ * node sees a minute pass in each second.
+ */
+#include "harness.h"
+
+#include <sys/socket.h>
+
+#define VALUE_MAX (16 * MIB)
+#define CHUNKED   "Transfer-Encoding: chunked\r\n"
+#define MINUTE_MS 1000 /* On the fast clock. */
+
+static char noise[VALUE_MAX + 1]; /* Random bytes. */
+
+__attribute__((constructor)) static void noise_create(void) {
+    for (size_t i = 0; i < sizeof noise; i++)
+        noise[i] = (char)random();
+}
+
+/* Store the first `len` bytes of the noise, and return the status. Like many
+ * real clients, this one gives up if it cannot send the whole request. */
+static int upload(int port, const char *line, size_t len) {
+    FILE *connection = http_connect(port);
+
+    assert_true(http_send(connection, line, "", noise, len));
+    int status = http_receive(connection, false).status;
+    fclose(connection);
+    return status;
+}
+
+/* Expect a response to have the first `len` bytes of the noise, and free it. */
+static void expect_noise(struct response response, size_t len) {
+    assert_int_equal(response.status, 200);
+    assert_int_equal(response.len, len);
+    assert_true(memcmp(response.body, noise, len) == 0);
+    response_free(response);
+}
+
+TEST_CASE(values_have_up_to_16_mib) {
+    struct node *node = node_run("");
+    FILE *chunked = http_start(node->port, "PUT /key", CHUNKED, NULL);
+
+    for (size_t at = 0; at < VALUE_MAX; at += 0x1000) {
+        http_print(chunked, "1000\r\n");
+        http_write(chunked, noise + at, 0x1000);
+        http_print(chunked, "\r\n");
+    }
+    http_print(chunked, "0\r\n\r\n");
+    assert_int_equal(http_receive(chunked, false).status, 200);
+    assert_int_equal(upload(node->port, "PUT /key", VALUE_MAX + 1), 413);
+    assert_int_equal(upload(node->port, "PUT /_ready", VALUE_MAX), 403);
+
+    node_restart(node);
+    expect_noise(http(node->port, "GET /key", "", NULL), VALUE_MAX);
+}
+
+/* The responses add up to 1 GB, so the node has to wait for the client. */
+TEST_CASE(unread_responses_hold_up_nobody_else) {
+    enum { REQUESTS = 16000, VALUE_BYTES = 64000 };
+    struct node *node = node_run("");
+    FILE *greedy = http_connect(node->port);
+    const char *request = "GET /k HTTP/1.1\r\n\r\n";
+
+    assert_int_equal(upload(node->port, "PUT /k", VALUE_BYTES), 200);
+    for (int i = 0; i < REQUESTS; i++)
+        send(fileno(greedy), request, strlen(request), MSG_DONTWAIT);
+    for (int i = 0; i < REQUESTS; i++)
+        assert_int_equal(http_status(node->port, "GET /x", NULL), 404);
+    assert_in_range(node_io_bytes(node, "rchar"), 0, 512 * MIB);
+    for (int i = 0; i < 500; i++)
+        expect_noise(http_receive(greedy, false), VALUE_BYTES);
+}
+
+TEST_CASE(stalled_clients_are_disconnected_after_a_minute) {
+    const char *const beginnings[] = {
+        "", "GET /ke", "GET /key HTTP/1.1\r\n",
+        "PUT /key HTTP/1.1\r\nContent-Length: 2\r\n\r\n1",
+        "PUT /key HTTP/1.1\r\nContent-Length: 2000000\r\n\r\n1"};
+    FILE *stalled[COUNT(beginnings)];
+    struct node *node = node_run("");
+
+    assert_int_equal(upload(node->port, "PUT /large", VALUE_MAX), 200);
+    FILE *reader = http_start(node->port, "GET /large", "", NULL);
+    FILE *slow = http_start(node->port, "PUT /slow", CHUNKED, NULL);
+    assert_true(http_has_input(reader, PATIENCE_MS));
+    for (size_t i = 0; i < COUNT(stalled); i++) {
+        stalled[i] = http_connect(node->port);
+        http_print(stalled[i], beginnings[i]);
+    }
+
+    int64_t stalled_at = now_ms();
+    node_fault(node, "fast-clock", true);
+    while (now_ms() < stalled_at + 2 * MINUTE_MS) {
+        for (size_t i = 0; i < COUNT(stalled); i++)
+            if (http_has_input(stalled[i], 10))
+                assert_true(now_ms() > stalled_at + MINUTE_MS * 3 / 4);
+        http_print(slow, "1\r\nx\r\n");
+        sleep_ms(10);
+    }
+    node_fault(node, "fast-clock", false);
+    for (size_t i = 0; i < COUNT(stalled); i++) {
+        assert_int_equal(fgetc(stalled[i]), EOF);
+        assert_true(http_has_input(stalled[i], 0));
+    }
+    assert_int_equal(http_receive(reader, false).status, 0);
+
+    /* The limit is on a pause, not on the time that a request takes. */
+    http_print(slow, "0\r\n\r\n");
+    assert_int_equal(http_receive(slow, false).status, 200);
+    http_expect(node->port, "GET /key", "", NULL, 404);
+}
+
+/* These uploads need more memory than a node may use, so the last one waits. */
+TEST_CASE(upload_may_wait_for_its_turn_while_small_values_pass) {
+    struct node *node = node_run("");
+    FILE *uploads[40];
+    FILE **last = &uploads[COUNT(uploads) - 1];
+    size_t sent = 300000;
+
+    assert_int_equal(upload(node->port, "PUT /large", MIB), 200);
+    for (FILE **u = uploads; u <= last; u++) {
+        *u = http_start(node->port, "PUT /key", "Content-Length: 16777216\r\n",
+                        NULL);
+        assert_true(http_write(*u, noise, sent));
+    }
+    assert_int_equal(upload(node->port, "PUT /small", 65536), 200);
+    expect_noise(http(node->port, "GET /small", "", NULL), 65536);
+
+    FILE *reader = http_start(node->port, "GET /large", "", NULL);
+    node_fault(node, "fast-clock", true);
+    for (int64_t end = now_ms() + 2 * MINUTE_MS; now_ms() < end; sent++) {
+        for (FILE **u = uploads; u <= last; u++)
+            http_write(*u, noise + sent, 1);
+        sleep_ms(50);
+    }
+    node_fault(node, "fast-clock", false);
+
+    /* A large read may have to wait too, but only until its deadline. */
+    assert_true(http_has_input(reader, 0));
+    int status = http_receive(reader, false).status;
+    EXPECT(status == 200 || status == 503, "the large read got %d", status);
+
+    for (FILE **u = uploads; u < last; u++)
+        fclose(*u);
+    assert_true(http_write(*last, noise + sent, VALUE_MAX - sent));
+    assert_int_equal(http_receive(*last, false).status, 200);
+    expect_noise(http(node->port, "GET /key", "", NULL), VALUE_MAX);
+}
+
+TEST_CASE(request_that_cannot_finish_fails_after_five_seconds) {
+    struct node *node = node_run("");
+
+    node_fault(node, "hanging-sync", true);
+    int64_t sent_at = now_ms();
+    struct response failure = http(node->port, "PUT /key", "", "1");
+    assert_in_range(now_ms() - sent_at, 4900, 8000);
+    assert_in_range(failure.status, 503, 504);
+    assert_true(is_one_line(failure.body));
+
+    /* Only 504 leaves open whether the write has been applied. */
+    node_fault(node, "hanging-sync", false);
+    node_restart(node);
+    if (failure.status == 503)
+        http_expect(node->port, "GET /key", "", NULL, 404);
+}
+
+/* The clients beyond the limit may have to wait or be turned away, but must not
+ * take the descriptors that the node needs to compact a log. */
+TEST_CASE(too_many_clients_do_no_harm) {
+    struct node *node = node_new("a");
+    FILE *clients[600];
+
+    node->prefix = "sh -c 'ulimit -n 512 && exec \"$@\"' sh";
+    node_start(node);
+    FILE *early = http_connect(node->port);
+    http_send(early, "PUT /key", "", noise, VALUE_MAX);
+    assert_int_equal(http_receive(early, false).status, 200);
+    for (size_t i = 0; i < COUNT(clients); i++)
+        clients[i] = http_start(node->port, text("PUT /%zu", i), "", "1");
+    assert_int_equal(http_receive(clients[0], false).status, 200);
+    http_send(early, "DELETE /key", "", NULL, 0);
+    WAIT_UNTIL(shell("[ $(cat a/*.log | wc -c) -lt %zu ]", MIB) == 0);
+
+    for (size_t i = 0; i < COUNT(clients); i++)
+        fclose(clients[i]);
+    WAIT_UNTIL(http_status(node->port, "GET /0", NULL) == 200);
+}
