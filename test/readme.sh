@@ -141,6 +141,7 @@ unset ETCD_NAME ETCD_DATA_DIR ETCD_INITIAL_CLUSTER_STATE ETCDCTL_ENDPOINTS
 # command with the unit's environment, and obeys its rule for restarting.
 cat >/run/bin/systemctl <<'END'
 #!/bin/sh
+[ $1 != daemon-reload ] || exit 0
 for unit; do state=/var/$unit; done
 setting() { sed -n "s/^$1=//p" /etc/systemd/system/$unit.service 2>/dev/null; }
 supervise() {
