@@ -309,7 +309,7 @@ TEST_CASE(curl_can_read_each_listed_key) {
     for (size_t i = 0; i < COUNT(keys); i++)
         http_expect(port, text("PUT /%s", keys[i]), "", text("(%zu)", i), 200);
     shell("url=http://127.0.0.1:%d/; curl -sS $url?list | tee listing.log |"
-          " sed \"s,^,$url,\" | xargs curl -sS >curl.log 2>&1",
+          " sed \"s,^,$url,\" | xargs -d '\\n' curl -sS >curl.log 2>&1",
           port);
     for (size_t i = 0; i < COUNT(keys); i++)
         EXPECT(occurrences(file_read("curl.log", NULL), text("(%zu)", i)) == 1,

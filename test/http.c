@@ -235,9 +235,9 @@ static const struct {
      "404, 404"},
 
     /* Bodies that break off */
-    {PUT LENGTH("3") "\r\n12", ""},
-    {CHUNKED_PUT CHUNK, ""},
-    {CHUNKED_PUT CHUNK "0\r\n", ""},
+    {PUT LENGTH("3") "\r\n12", "400"},
+    {CHUNKED_PUT CHUNK, "400"},
+    {CHUNKED_PUT CHUNK "0\r\n", "400"},
 };
 /* clang-format on */
 
@@ -305,23 +305,12 @@ TEST_CASE(only_an_acceptable_request_gets_100_continue) {
                 "PUT /key HTTP/1.0\r\n" CONTINUE LENGTH("1") "\r\n1", " 200 ");
 }
 
-/* Nodes begin their connections with "VIEW ". A client that imitates them must
- * not learn the view, and must not make the node collect endless input. */
+/* A client that imitates the messages of nodes must not learn anything, and
+ * must not make the node collect endless input. */
 TEST_CASE(client_cannot_act_as_a_node) {
-    int port = node_run("")->port;
-    const char *const attempts[] = {
-        text("VIEW %s", repeated('1', MIB)), "VIEW / HTTP/1.1\r\n\r\n",
-        text("VIEW 1 0 0-0 0 16000000\n%s", repeated('1', MIB)),
-        "VIEW 1 0 0-0 0 0\nFETCH 2 0 0-0 0 3\nkey"};
+    const char *endless = repeated('1', MIB);
 
-    http_expect(port, "PUT /key", "", "secret", 200);
-    for (size_t i = 0; i < COUNT(attempts); i++) {
-        FILE *connection = requests_send(port, attempts[i], 2 * MIB);
-
-        assert_true(http_has_input(connection, PATIENCE_MS));
-        struct response response = http_receive(connection, false);
-        EXPECT(response.head[0] == '\0' || response.status >= 400,
-               "%.30s got:\n%s", attempts[i], response.head);
-    }
-    http_expect_body(port, "/key", "secret");
+    EXPECT_REJECTED(400, text("VIEW %s", endless), text("NODE %s", endless),
+                    text("VIEW 1 0 0-0 0 16000000\n%s", endless),
+                    "NODE 0000000000000000\r\nFETCH key\n");
 }
