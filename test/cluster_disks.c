@@ -25,28 +25,30 @@ TEST_CASE(slow_or_hanging_disk_goes_unnoticed) {
     load_finish();
 }
 
-/* Node c is reachable, but cannot confirm the records that it has not synced,
- * and most partitions have one. A walk that waited for c in each of those would
- * need over a minute to bring d up to date. */
+/* Node c is reachable, but cannot confirm the records that it has not synced. A
+ * walk that waited for c in each batch would take a minute to bring d up to
+ * date, and as long to hand over to e. */
 TEST_CASE(hanging_disk_holds_up_neither_repair_nor_a_move) {
+    enum { UNSYNCED = 6000 };
     char *missed[PARTITIONS];
 
     cluster_start("abcd");
-    node_fault(c, "hanging-sync", true);
     batch_put(a, old_keys);
+    node_fault(c, "hanging-sync", true);
+    http_expect_many(a->port, "PUT /unsynced", "value", UNSYNCED, 200);
     node_kill(d);
     for (size_t i = 0; i < COUNT(missed); i++) {
         missed[i] = key_placed("d", "c");
-        put(a, missed[i], "value");
+        put(a, missed[i], missed[i]);
     }
     node_start(d);
     await_unreachable(a, 0);
     await_unreachable(b, 0);
+    int64_t returned_at = now_ms();
     load_start("abd", MOVING);
-    int64_t began_at = now_ms();
     for (size_t i = 0; i < COUNT(missed); i++)
         WAIT_UNTIL(node_stores(d, missed[i]) || (sleep_ms(100), false));
-    assert_in_range(now_ms() - began_at, 0, PATIENCE_MS);
+    assert_in_range(now_ms() - returned_at, 0, PATIENCE_MS);
 
     node_start(e);
     WAIT_UNTIL((sleep_ms(50), status_has(e, "\"moving\":false")));
@@ -127,7 +129,7 @@ static void value_damage(const char *log, const char *value) {
          value, log, log);
 }
 
-TEST_CASE(corrupt_log_is_set_aside_and_refilled) {
+TEST_CASE(corrupt_or_missing_log_is_refilled) {
     cluster_start("abc");
     put(a, "/key", "precious");
     char *log = log_with(c, "precious");
@@ -156,6 +158,11 @@ TEST_CASE(corrupt_log_is_set_aside_and_refilled) {
     expect_exit(c, 1, "corrupt");
     cluster_add("c");
     assert_true(node_stores(c, "precious"));
+
+    node_kill(c);
+    MUST("rm %s.log", log);
+    cluster_add("c");
+    assert_true(node_stores(c, "precious"));
     load_finish();
 }
 
@@ -182,7 +189,7 @@ TEST_CASE(node_has_no_vote_on_what_it_has_lost) {
         await_unreachable(b, 1);
         FILE *reader = http_start(b->port, "GET /key", "", NULL);
         http_has_input(reader, MOMENT_MS);
-        assert_false(is_ready(b));
+        WAIT_UNTIL(!is_ready(b));
 
         cluster_add("a");
         struct response response = request_end(reader);

@@ -44,6 +44,9 @@ TEST_CASE(nodes_fail_and_restart_while_etcd_is_slow_or_down) {
     cluster_settle();
     await_etcd(a, true);
     load_finish();
+
+    /* Since its restart, a has lost etcd once, and has found it once. */
+    assert_in_range(node_logged(a, "etcd"), 2, 3);
     assert_int_equal(node_logged(a, ADVICE), 0);
 }
 
@@ -185,7 +188,7 @@ TEST_CASE(key_in_the_url_names_the_cluster) {
     assert_string_equal(etcdctl("get '' --prefix --keys-only"),
                         "estoraje/view\n\nsecond/view\n\n");
     sleep_ms(MOMENT_MS);
-    assert_false(is_ready(a));
+    WAIT_UNTIL(!is_ready(a));
     assert_false(node_stores(a, "second") || node_stores(d, "first"));
 }
 

@@ -14,10 +14,9 @@ TEST_CASE(killed_node_goes_unnoticed_and_catches_up) {
     struct batch deleted = {"/deleted/", 50, 100};
     struct batch missed = {"/missed/", 50, 100};
     struct batch unread = {"/unread/", 50, 100};
-    char *address;
 
     cluster_start("abcd");
-    address = text("127.0.0.1:%d", c->port);
+    char *address = text("127.0.0.1:%d", c->port);
     batch_put(a, deleted);
     load_start("abd", SEAMLESS);
     int mentions = node_logged(a, address);
@@ -106,7 +105,9 @@ TEST_CASE(node_with_a_wrong_clock_is_left_out) {
 TEST_CASE(rolling_restart_goes_unnoticed) {
     static const char *const others[] = {"bc", "ac", "ab"};
 
-    cluster_start("abc");
+    cluster_create();
+    a->flags = b->flags = c->flags = text("%s -sync second", a->flags);
+    cluster_add("abc");
     for (size_t i = 0; i < COUNT(others); i++) {
         struct node *node = node_named("abc"[i]);
 
@@ -140,7 +141,7 @@ TEST_CASE(partition_without_two_replicas_waits_for_one_of_them) {
     FILE *listing = http_start(a->port, "GET /?list", "", NULL);
     put(a, unharmed, "value");
     expect_read(b, unharmed, "value");
-    http_expect(a->port, "GET /_ready", "", NULL, 503);
+    WAIT_UNTIL(http_status(a->port, "GET /_ready", NULL) == 503);
     assert_true(is_listening(a));
     for (size_t i = 0; i < COUNT(requests); i++)
         assert_int_equal(request_end(requests[i]).status, 503);

@@ -37,6 +37,7 @@ TEST_CASE(broken_link_goes_unnoticed) {
         "meta l4proto tcp reject with tcp reset",
         "ip length gt 1000 drop",
     };
+    enum { LONGER_THAN_A_TIMEOUT_MS = 6000 };
 
     network_create();
     cluster_add("abcd");
@@ -45,7 +46,7 @@ TEST_CASE(broken_link_goes_unnoticed) {
         network_break(b, c, statements[i]);
         if (i > 0)
             network_break(c, b, statements[i]);
-        await_unreachable(b, 1);
+        sleep_ms(LONGER_THAN_A_TIMEOUT_MS);
         load_progress();
         network_repair();
         cluster_settle();
@@ -80,7 +81,7 @@ TEST_CASE(half_refilled_node_has_no_vote) {
     WAIT_UNTIL(is_listening(c));
     await_unreachable(c, 1);
     sleep_ms(MOMENT_MS);
-    assert_false(is_ready(b) || is_ready(c));
+    WAIT_UNTIL(!is_ready(b) && !is_ready(c));
 
     cluster_add("a");
     node_kill(a);

@@ -26,7 +26,7 @@ static size_t bytes_read(const char *names) {
     size_t bytes = 0;
 
     for (const char *name = names; *name != '\0'; name++)
-        bytes += node_statistic(node_named(*name), "io", "rchar:");
+        bytes += node_io_bytes(node_named(*name), "rchar");
     return bytes;
 }
 
@@ -52,9 +52,8 @@ static bool stays_idle(const char *names) {
 
 /* ---- Garbage and tombstones */
 
-/* The logs are at most twice their live data, plus a MiB for each that has had
- * any garbage. The tests leave so much garbage in all or none of a log that
- * little more than the live data may remain. */
+/* Each log may have twice its live data, and a MiB more. The tests leave a lot
+ * of garbage in a few logs, and hardly any in the others. */
 static bool has_at_most(const struct node *node, size_t live_bytes) {
     return node_metric(node, "log_bytes") < (double)(2 * live_bytes + 2 * MIB);
 }
