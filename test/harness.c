@@ -529,6 +529,10 @@ int http_many(int port, const char *line, const char *headers, const char *body,
             if (response.status == status)
                 matches++;
             response_free(response);
+
+            /* A node that hangs would use up our patience for each request. */
+            if (response.status == 0)
+                break;
         }
     }
     for (size_t i = 0; i < COUNT(connections); i++)
