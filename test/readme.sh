@@ -76,6 +76,10 @@ step "The flags that -help prints"
 run test -s /run/flags
 while read -r flag; do run grep "^|.*\`$flag\`" README.md; done </run/flags
 
+step "The size of the source, to the nearest thousand lines"
+size="about $((($(wc -l <estoraje.c) + 500) / 1000)),000 lines"
+run prints 2 grep -ci "$size" README.md
+
 # ---- The local cluster.
 
 # Succeed if no node and no etcd is running, whatever `make stop` says.
