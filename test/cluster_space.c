@@ -170,14 +170,16 @@ TEST_CASE(two_full_disks_refuse_writes_until_keys_are_deleted) {
     assert_in_range(filling.count, 4, DISK_MIB / 2);
 
     /* An empty value is no tombstone, and may not use the reserve. */
-    WAIT_UNTIL(node_metric(b, "disk_full") && node_metric(c, "disk_full"));
+    WAIT_UNTIL(node_metric(b, "disk_full") == 1 &&
+               node_metric(c, "disk_full") == 1);
     http_expect(a->port, "PUT /refused", "", "", 507);
     http_expect(b->port, "PUT /refused", "", "value", 507);
     expect_read(c, "/filling/00000", value);
     load_progress();
 
     batch_delete(b, filling);
-    WAIT_UNTIL(!node_metric(b, "disk_full") && !node_metric(c, "disk_full"));
+    WAIT_UNTIL(node_metric(b, "disk_full") == 0 &&
+               node_metric(c, "disk_full") == 0);
     put(a, "/key", value);
     expect_read(c, "/refused", NULL);
     load_finish();
