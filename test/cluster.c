@@ -138,9 +138,13 @@ void cluster_start(const char *names) {
     cluster_add(names);
 }
 
-void cluster_kill(const char *names) {
+void cluster_signal(const char *names, int signal_number) {
     for (const char *name = names; *name != '\0'; name++)
-        kill(node_named(*name)->pid, SIGSTOP);
+        kill(node_named(*name)->pid, signal_number);
+}
+
+void cluster_kill(const char *names) {
+    cluster_signal(names, SIGSTOP);
     for (const char *name = names; *name != '\0'; name++)
         node_kill(node_named(*name));
 }

@@ -59,6 +59,8 @@ void cluster_settle(void);
 void cluster_add(const char *names);
 void cluster_start(const char *names);
 
+void cluster_signal(const char *names, int signal_number);
+
 /* Kill the nodes at one moment, so that none sees the end of another. */
 void cluster_kill(const char *names);
 

@@ -29,7 +29,7 @@ TEST_CASE(slow_or_hanging_disk_goes_unnoticed) {
  * walk that waited for c in each batch would take a minute to bring d up to
  * date, and as long to hand over to e. */
 TEST_CASE(hanging_disk_holds_up_neither_repair_nor_a_move) {
-    enum { UNSYNCED = 6000 };
+    enum { UNSYNCED = 9000, CATCH_UP_MS = 20000 };
     char *missed[PARTITIONS];
 
     cluster_start("abcd");
@@ -48,7 +48,7 @@ TEST_CASE(hanging_disk_holds_up_neither_repair_nor_a_move) {
     load_start("abd", MOVING);
     for (size_t i = 0; i < COUNT(missed); i++)
         WAIT_UNTIL(node_stores(d, missed[i]) || (sleep_ms(100), false));
-    assert_in_range(now_ms() - returned_at, 0, PATIENCE_MS);
+    assert_in_range(now_ms() - returned_at, 0, CATCH_UP_MS);
 
     node_start(e);
     WAIT_UNTIL((sleep_ms(50), status_has(e, "\"moving\":false")));

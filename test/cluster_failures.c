@@ -7,12 +7,13 @@
  */
 #include "cluster.h"
 
+static const struct batch deleted = {"/deleted/", 50, 100};
+static const struct batch missed = {"/missed/", 50, 100};
+
 /* ---- One node fails. With four nodes, some requests go to a node that is not
  * a replica of their key, and that has to fetch the value from another node. */
 
 TEST_CASE(killed_node_goes_unnoticed_and_catches_up) {
-    struct batch deleted = {"/deleted/", 50, 100};
-    struct batch missed = {"/missed/", 50, 100};
     struct batch unread = {"/unread/", 50, 100};
 
     cluster_start("abcd");
@@ -30,8 +31,6 @@ TEST_CASE(killed_node_goes_unnoticed_and_catches_up) {
 
     /* The node serves at once, although its own logs are behind. */
     node_start(c);
-    batch_expect_listed(c, missed);
-    batch_expect_listed(c, (struct batch){.prefix = deleted.prefix});
     expect_read(c, "/deleted/00000", NULL);
     batch_expect(c, missed);
 
@@ -40,6 +39,21 @@ TEST_CASE(killed_node_goes_unnoticed_and_catches_up) {
 
     /* One line says that c is lost, and one that it is back. */
     assert_in_range(node_logged(a, address) - mentions, 1, 2);
+}
+
+/* Node c takes neither values nor tombstones, and hears from itself first. */
+TEST_CASE(replica_that_lags_neither_hides_keys_nor_brings_them_back) {
+    cluster_start("abc");
+    batch_put(a, deleted);
+    batch_await(c, deleted);
+    node_fault(c, "no-space", true);
+    batch_delete(a, deleted);
+    batch_put(a, missed);
+
+    batch_expect_listed(c, missed);
+    batch_expect_listed(c, (struct batch){.prefix = deleted.prefix});
+    batch_expect(c, missed);
+    expect_read(c, "/deleted/00000", NULL);
 }
 
 /* When c wakes up, it has a request, and a log that is out of date. */

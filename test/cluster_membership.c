@@ -221,24 +221,35 @@ TEST_CASE(dead_node_is_removed_before_any_other) {
     load_finish();
 }
 
-/* While a and b are frozen, the move cannot finish before d dies. */
-TEST_CASE(dead_newcomer_holds_up_moves_until_it_is_removed) {
+/* While the old nodes are frozen, d and e are a majority of the new replicas of
+ * some partitions. They have no keys yet, and must not deny any. */
+TEST_CASE(newcomers_deny_no_key_and_a_dead_one_holds_up_the_move) {
+    FILE *readers[old_keys.count];
+
     cluster_start("abc");
     batch_put(a, old_keys);
-    kill(a->pid, SIGSTOP);
-    kill(b->pid, SIGSTOP);
-    node_spawn(d);
-    WAIT_UNTIL(status_has(c, "Joining"));
+    cluster_signal("abc", SIGSTOP);
+    cluster_spawn("de");
+    WAIT_UNTIL(status_has(e, "\"name\":\"d\""));
+    await_unreachable(e, 3);
+    for (int i = 0; i < old_keys.count; i++)
+        readers[i] = http_start(e->port, text("GET /old/%05d", i), "", NULL);
+    sleep_ms(MOMENT_MS);
     node_kill(d);
-    kill(a->pid, SIGCONT);
-    kill(b->pid, SIGCONT);
-    WAIT_UNTIL(is_ready(a) && is_ready(b) && is_ready(c));
+    cluster_signal("abc", SIGCONT);
+    for (int i = 0; i < old_keys.count; i++)
+        assert_int_not_equal(request_end(readers[i]).status, 404);
 
-    load_start("abc", MOVING);
-    node_start(e);
+    for (const char *name = "abce"; *name != '\0'; name++) {
+        WAIT_UNTIL(status_has(node_named(*name), "\"name\":\"d\""));
+        WAIT_UNTIL(status_has(node_named(*name), "\"name\":\"e\""));
+        await_unreachable(node_named(*name), 1);
+        WAIT_UNTIL(is_ready(node_named(*name)));
+    }
+    load_start("abce", MOVING);
     sleep_ms(2 * MOMENT_MS);
-    assert_int_equal(occurrences(json_get(a, "/_nodes_discovery"), "Joining"),
-                     2);
+    char *nodes = json_get(a, "/_nodes_discovery");
+    assert_int_equal(occurrences(nodes, "Joining"), 2);
     assert_int_equal(remove_node(a, "d"), 200);
     cluster_settle();
     batch_expect(e, old_keys);
