@@ -244,15 +244,6 @@ bool node_stores(const struct node *node, const char *part) {
     return is_found;
 }
 
-size_t node_statistic(const struct node *node, const char *file,
-                      const char *label) {
-    char *lines = file_read(text("/proc/%d/%s", (int)node->pid, file), NULL);
-    char *found = strstr(lines, label);
-
-    EXPECT(found != NULL, "node %s has no %s in /proc", node->name, label);
-    return strtoul(found + strlen(label), NULL, 10);
-}
-
 void node_limit_disk(struct node *node, int megabytes) {
     const char *name = node->name;
 

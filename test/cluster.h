@@ -93,10 +93,6 @@ char *node_directory(const struct node *node);
 /* Return whether one of a running node's logs contains `part`. */
 bool node_stores(const struct node *node, const char *part);
 
-/* Return the number that follows `label` in the file /proc/PID/`file`. */
-size_t node_statistic(const struct node *node, const char *file,
-                      const char *label);
-
 /* Give a node that has not started yet a disk of this size. The disk is empty
  * at each start. The test is skipped if the system does not allow that. */
 void node_limit_disk(struct node *node, int megabytes);

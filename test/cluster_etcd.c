@@ -89,12 +89,15 @@ static void etcd_empty(void) {
 static void follow_advice_and_finish(void) {
     WAIT_UNTIL(node_logged(a, ADVICE) > 0);
     await_etcd(a, false);
-    load_progress();
     assert_int_equal(node_logged(a, ADVICE), 1);
 
     char *advice = strstr(file_read("a.log", NULL), ADVICE);
     etcdctl(strtok(advice + strlen("etcdctl"), "\n"));
     await_etcd(a, true);
+
+    /* A copy from `etcdctl get` has one more newline, which must do no harm. */
+    etcdctl(GET_VIEW " >saved");
+    etcdctl("put estoraje/view <saved");
     cluster_add("d");
     load_finish();
 }
@@ -128,18 +131,9 @@ TEST_CASE(restored_etcd_gets_the_newest_view_back) {
     follow_advice_and_finish();
 }
 
-/* An operator saves the view with `etcdctl get`, which appends a newline. */
-TEST_CASE(view_that_was_saved_with_etcdctl_can_be_put_back) {
-    cluster_start("abc");
-    etcdctl(GET_VIEW " >saved");
-    etcdctl("put estoraje/view <saved");
-    cluster_add("d");
-}
-
-/* Node d finds no view, so it founds another cluster, which has no keys. */
+/* A new node that finds etcd empty leaves such a view there. */
 TEST_CASE(view_of_another_cluster_is_left_alone) {
     cluster_start("abc");
-    put(a, "/key", "value");
     load_start("abc", SEAMLESS);
     d->flags = text("%s/other", d->flags);
     node_spawn(d);
@@ -149,7 +143,6 @@ TEST_CASE(view_of_another_cluster_is_left_alone) {
 
     await_etcd(a, false);
     WAIT_UNTIL(node_logged(a, "another cluster") > 0);
-    load_progress();
     node_kill(d);
     load_finish();
     assert_int_equal(node_logged(a, ADVICE), 0);

@@ -26,6 +26,16 @@ static void plain_cluster_add(const char *names) {
     cluster_add(names);
 }
 
+/* Return the number that follows `label` in the file /proc/PID/`file`. */
+static size_t node_statistic(const struct node *node, const char *file,
+                             const char *label) {
+    char *lines = file_read(text("/proc/%d/%s", (int)node->pid, file), NULL);
+    char *found = strstr(lines, label);
+
+    EXPECT(found != NULL, "node %s has no %s in /proc", node->name, label);
+    return strtoul(found + strlen(label), NULL, 10);
+}
+
 /* Have `clients` clients make `count` requests to a node, and return how many
  * got 200. All others must get 503 or 504. The target of each is `path` and a
  * number. They upload `len` bytes, or download if `len` is 0. */
@@ -156,7 +166,7 @@ static void requests_abandon(const char *request, int count, int patience_ms) {
 }
 
 /* A client that has gone makes room for the next one, but the work that it has
- * caused must not pile up. Node d is needed so that a fetches from others. */
+ * caused must not pile up. Node a has to fetch the value from other nodes. */
 TEST_CASE(storm_of_retries_ends_with_its_cause) {
     enum { CLIENTS = 400, ROUNDS = 4, PATIENCE_OF_CLIENTS_MS = 700 };
     const char *value = repeated('v', 400000);

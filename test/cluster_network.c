@@ -121,6 +121,8 @@ TEST_CASE(nodes_have_names_and_ipv6_addresses) {
     network_create();
     if (shell("ip address show lo | grep -q ::1") != 0)
         test_skip("this system has no IPv6");
+
+    /* These three nodes run on the router. */
     a->prefix = "";
     a->host = NULL;
     a->flags = text("%s -host localhost", e->flags);

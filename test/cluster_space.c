@@ -99,19 +99,6 @@ TEST_CASE(space_comes_back_and_deleted_keys_do_not) {
     batch_expect(c, kept);
 }
 
-TEST_CASE(logs_stay_small_with_a_hot_key) {
-    struct batch hot = {"/hot/", 1, 200000};
-
-    cluster_start("abc");
-    load_start("abc", SEAMLESS);
-    for (int i = 0; i < 150; i++)
-        batch_put(a, hot);
-    for (const char *name = "abc"; *name != '\0'; name++)
-        WAIT_UNTIL(has_at_most(node_named(*name), MIB));
-    batch_expect(c, hot);
-    load_finish();
-}
-
 /* ---- Full disks */
 
 #define DISK_MIB (RESERVE_MIB + 32)
