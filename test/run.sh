@@ -61,7 +61,10 @@ collect() {
 # show_progress PROGRAM...: Print a line every ten seconds, until the script ends.
 show_progress() {
     started=$(date +%s)
-    while sleep 10 >/dev/null 2>&1 && kill -0 $$ 2>/dev/null; do
+    trap 'kill $!; wait; exit' TERM
+    while kill -0 $$ 2>/dev/null; do
+        sleep 10 >/dev/null 2>&1 &
+        wait
         count=$(collect log "$@" | grep -c '^\[       OK \]')
         echo "... $count passed after $(($(date +%s) - started)) s"
     done
@@ -83,6 +86,7 @@ done
 show_progress "$@" &
 printf '%s\n' "$@" | xargs -n 1 -P "${JOBS:-6}" "$0" --one
 kill $!
+wait
 
 collect log "$@" | sed -n 's/^Skipped because/skipped because/p' | sort | uniq -c |
     sed 's/^ *//'
