@@ -41,6 +41,8 @@ test-floods:
 	@$(RUN) $(FLOODS)
 test-%: build/test/% $(SERVER)
 	@$(RUN) $<
+soak: build/test/soak
+	@ESTORAJE='$(if $(IS_OURS),estoraje,$(ESTORAJE))' test/soak.sh
 
 # Whatever is compiled for the tests waits for this target.
 tools:
@@ -51,10 +53,10 @@ tools:
 plain-server: | tools
 	@$(MAKE) -sq estoraje || { echo 'Compiling estoraje' && $(MAKE) -s estoraje; }
 
-$(PROGRAMS): build/%: %.c $(HARNESS) | tools
+$(PROGRAMS) build/test/soak: build/%: %.c $(HARNESS) | tools
 	@$(ANNOUNCE) && $(COMPILE) -O0 -o $@ $(filter %.c,$^) $(CMOCKA)
-$(CLUSTERS): test/cluster.c
-$(FLOODS): | plain-server
+$(CLUSTERS) build/test/soak: test/cluster.c
+$(FLOODS) build/test/soak: | plain-server
 $(FLOODS) build/test/cluster_network: test/network.c
 build/faults.so: test/faults.c | tools
 	@$(ANNOUNCE) && $(COMPILE) -shared -fPIC -o $@ $< -ldl
@@ -63,7 +65,7 @@ $(SANITIZED): $(PROGRAM) | tools
 build/slowdisk: bench/slowdisk.c
 	@CC='$(CC)' .ops/need.sh fuse3/fuse_opt.h:libfuse3-dev mkfs.ext4:e2fsprogs
 	mkdir -p build && $(COMPILE) -o $@ $< -lfuse3
-.PHONY: test test-floods tools plain-server
+.PHONY: test test-floods soak tools plain-server
 
 # ---- Other checks.
 

@@ -3,99 +3,113 @@
  *
  * Each key has one client, which makes one request at a time and never writes
  * the same value twice. So the client knows every byte that a read must return.
- * The exception is a write that got 504, which may take effect at any time.
+ * The "lasting" keys hold the gigabytes, and are written again and again. A
+ * "passing" key is written once, and then expires or is deleted.
  *
- * Meanwhile, the main thread is the operator. It disturbs the nodes b, c and d.
+ * Meanwhile, the main thread is the operator. In each round, it disturbs the
+ * nodes b, c and d with one event after another, and then leaves them calm.
  * Node a runs from beginning to end, so that a restart cannot hide its leaks.
+ *
+ * A wrong answer ends the run at once. An error that the contract does not
+ * allow fails it at the end, so that the report is complete.
  */
 #include "cluster.h"
 
 #include <pthread.h>
-#include <stdatomic.h>
 #include <sys/param.h>
 
-#define NODES      4
-#define CLIENTS    8
-#define PACE_MS    50 /* A client rests this long after each write. */
-#define HOT_KEYS   64 /* Half of a client's writes go to so many keys. */
-#define DOUBTS_MAX 8
-#define TTL_MAX    10
+#define NODES    4
+#define CLIENTS  8
+#define PACE_MS  50 /* A client rests this long after each turn. */
+#define HOT_KEYS 64 /* Half of a client's turns go to so many keys. */
+#define TTL_MAX  10
 
-/* The contract promises much less, but the machine may be busy. */
-#define PAUSE_MAX_MS   20000
-#define LATE_EXPIRY_MS 20000
-#define FAILOVER_MS    15000
-#define SETTLE_MS      (20 * 60 * 1000)
+#define MINUTE_MS 60000
+#define DOWN_MS   15000 /* A node stays killed, frozen or stopped so long. */
+#define SETTLE_MS (20 * MINUTE_MS)
+
+/* A node reads its clock a moment before it reads a request. */
+#define CLOCK_SLACK_MS 200
+
+/* These limits are from the README. */
+#define SMALL_BYTES  (64 * 1024)
+#define PAUSE_MS     500
+#define TOMBSTONE_MS (10 * MINUTE_MS)
 
 /* ---- Keys and values */
 
-struct state {
-    int version;        /* It is 0 if the key is absent. */
-    int ttl;            /* It is 0 if the key is permanent. */
-    int64_t sent_at;    /* The write took effect after this time, */
-    int64_t applied_by; /* and before this one. */
-};
-
 struct key {
-    int last_version;
-    struct state current;
-    struct state doubts[DOUBTS_MAX]; /* Each may replace `current`, once. */
-    int doubt_count;
+    int id;
+    int last_sent; /* The values of a key are numbered from 1 on. */
+    int current;   /* It is 0 if the key is absent. */
+
+    /* A value with a TTL expires between these times. Otherwise they are 0. */
+    int64_t present_until, absent_from;
+
+    /* A write has failed, and so has the run. We no longer use the key. */
+    bool is_in_doubt;
 };
 
-static struct key *keys;
-static int key_count;
+/* The ids of passing keys follow those of the lasting ones. */
+static struct key *lasting;
+static int lasting_count;
+static _Atomic int passing_count;
 
-/* One value in 16 has up to 1 MiB, and the others have up to 4 KiB. */
-static size_t value_len(int id) {
+/* One lasting key in 16 has up to 1 MiB. All other keys have up to 4 KiB. */
+static size_t value_bytes(int id) {
     uint64_t hash = ring_hash(0, &id, sizeof id);
+    bool may_be_large = id < lasting_count && hash % 16 == 0;
 
-    return 32 + hash / 16 % (hash % 16 == 0 ? MIB - 32 : 4064);
+    return 32 + hash / 16 % (may_be_large ? MIB : 4096);
 }
 
-/* Return a new string that begins with the version. The rest is different for
- * each key and version, and has no period. */
-static char *value_new(int id, int version) {
-    size_t len = value_len(id);
+/* Return a new string that begins with its number. The rest is different for
+ * each key and number, and has no period. */
+static char *value_new(int id, int number) {
+    size_t len = value_bytes(id);
     char *value = calloc(len + 1, 1);
-    uint64_t noise = ring_hash((uint64_t)version, &id, sizeof id);
+    uint64_t noise = ring_hash((uint64_t)number, &id, sizeof id);
 
-    for (size_t i = (size_t)sprintf(value, "%d ", version); i < len; i++) {
+    for (size_t i = (size_t)sprintf(value, "%d ", number); i < len; i++) {
         noise = noise * 6364136223846793005 + 1; /* Knuth's MMIX generator. */
         value[i] = (char)('0' + (noise >> 58));
     }
     return value;
 }
 
-/* ---- Requests */
+/* ---- Requests. Each counts for the event during which it ends. */
 
+enum event { FILL, REPLACE, JOIN, REMOVE, KILL, FREEZE, STOP, CALM, CHECK };
+static const char *const event_names[] = {
+    "first writes", "new disk", "join", "removal",   "kill -9",
+    "freeze",       "SIGTERM",  "calm", "last reads"};
+
+static struct tally {
+    int requests, pauses, errors, forbidden_errors;
+    int64_t slowest_ms;
+} tallies[COUNT(event_names)];
+static pthread_mutex_t tally_lock = PTHREAD_MUTEX_INITIALIZER;
+
+static _Atomic enum event current_event;
 static _Atomic bool is_in_service[NODES]; /* Clients may use the node. */
-static _Atomic int users[NODES];          /* Its requests in flight. */
-static _Atomic int64_t failover_until;    /* Writes may get 504 until then. */
-static _Atomic int64_t stall_until;       /* Any request may get 503 or 504. */
-static _Atomic int64_t slowest_ms;
-static _Atomic int request_count, error_count, expiry_count, stall_count;
+static _Atomic int users[NODES];          /* Its requests under way. */
+static _Atomic int64_t failed_at;         /* When a node last failed. */
 static _Atomic bool is_running = true;
-static char *_Atomic violation; /* It describes the first wrong response. */
+static char *_Atomic violation; /* It describes a wrong answer, or is NULL. */
 
-static void violate(char *description) {
-    char *none = NULL;
+static void tally_add(int64_t duration_ms, bool is_error, bool is_allowed) {
+    struct tally *tally = &tallies[current_event];
 
-    atomic_compare_exchange_strong(&violation, &none, description);
-    is_running = false;
-}
-
-/* If the whole machine stalls, all leases expire, and no node is to blame. */
-static void *stall_watch(void *unused) {
-    while (is_running) {
-        int64_t slept_at = now_ms();
-        sleep_ms(50);
-        if (now_ms() - slept_at > 700) {
-            stall_until = now_ms() + FAILOVER_MS;
-            stall_count++;
-        }
-    }
-    return unused;
+    pthread_mutex_lock(&tally_lock);
+    tally->requests++;
+    tally->slowest_ms = MAX(tally->slowest_ms, duration_ms);
+    if (duration_ms >= PAUSE_MS)
+        tally->pauses++;
+    if (is_error)
+        tally->errors++;
+    if (is_error && !is_allowed)
+        tally->forbidden_errors++;
+    pthread_mutex_unlock(&tally_lock);
 }
 
 /* Return a random node that is in service, and count us among its users. */
@@ -109,178 +123,151 @@ static int node_acquire(void) {
     }
 }
 
-static bool error_is_allowed(int status, bool is_write, int64_t sent_at) {
-    if (status == 504 && is_write && sent_at < failover_until)
-        return true;
-    return (status == 503 || status == 504) && sent_at < stall_until;
-}
-
-static bool is_success(int status) {
-    return status == 200 || status == 201 || status == 204 || status == 404;
-}
-
+/* Send a request to any node that is in service. Print and count an error. */
 static struct response request(const char *method, int id, const char *headers,
                                const char *body) {
-    char line[64];
+    char *line = text("%s /%s/%d", method,
+                      id < lasting_count ? "lasting" : "passing", id);
     int index = node_acquire();
     const struct node *node = node_named((char)('a' + index));
     int64_t sent_at = now_ms();
+    struct response got = http(node->port, line, headers, body);
+    bool is_read = strcmp(method, "GET") == 0;
+    bool is_error = got.status != 200 && !(is_read && got.status == 404);
 
-    snprintf(line, sizeof line, "%s /soak/%d", method, id);
-    struct response response = http(node->port, line, headers, body);
-    int64_t ms = now_ms() - sent_at;
+    /* The contract allows just one error: 503 for the read of a large value
+     * that a node had begun to send when it failed. */
+    bool is_allowed = got.status == 503 && is_read &&
+                      value_bytes(id) > SMALL_BYTES && sent_at <= failed_at;
+
     users[index]--;
-    request_count++;
-    if (ms > slowest_ms)
-        slowest_ms = ms;
-    if (ms > PAUSE_MAX_MS)
-        violate(text("%s on %s took %d ms", line, node->name, (int)ms));
-    if (is_success(response.status))
-        return response;
-    error_count++;
-    if (!error_is_allowed(response.status, strcmp(method, "GET") != 0, sent_at))
-        violate(text("%s on %s got %d %.200s", line, node->name,
-                     response.status, response.body));
-    return response;
+    tally_add(now_ms() - sent_at, is_error, is_allowed);
+    if (is_error)
+        printf("%s on %s got %d %.*s\n", line, node->name, got.status,
+               (int)MIN(strcspn(got.body, "\n"), 200), got.body);
+    free(line);
+    return got;
 }
 
 /* ---- The clients */
 
-static void key_doubt(struct key *key, struct state state) {
-    if (key->doubt_count == DOUBTS_MAX)
-        violate(text("%d writes of one key got 504", DOUBTS_MAX + 1));
-    else
-        key->doubts[key->doubt_count++] = state;
+/* Judge the value that a read, which was sent at `sent_at`, has just seen. */
+static void key_observe(struct key *key, int number, int64_t sent_at) {
+    bool has_ttl = key->absent_from != 0;
+
+    if (has_ttl && number == 0 && now_ms() >= key->present_until)
+        *key = (struct key){.id = key->id, .last_sent = key->last_sent};
+    else if (number != key->current)
+        violation = text("key %d has the value %d instead of %d (0 is absent)",
+                         key->id, number, key->current);
+    else if (has_ttl && sent_at > key->absent_from)
+        violation = text("key %d has outlived its TTL", key->id);
 }
 
-/* Judge the version that a request, sent at `sent_at`, has just seen. */
-static void key_observe(int id, int version, int64_t sent_at) {
-    struct key *key = &keys[id];
-    struct state *current = &key->current;
-    int64_t ttl_ms = current->ttl * 1000;
-
-    if (version == current->version) {
-        int64_t late_ms = sent_at - (current->applied_by + ttl_ms);
-        if (ttl_ms > 0 && late_ms > LATE_EXPIRY_MS)
-            violate(
-                text("key %d should have expired %d ms ago", id, (int)late_ms));
+static void key_read(struct key *key) {
+    if (key->is_in_doubt)
         return;
-    }
-    if (version == 0 && ttl_ms > 0 && now_ms() >= current->sent_at + ttl_ms) {
-        *current = (struct state){0};
-        expiry_count++;
-        return;
-    }
-    for (int i = 0; i < key->doubt_count; i++) {
-        if (key->doubts[i].version == version) {
-            *current = key->doubts[i];
-            current->applied_by = now_ms();
-            key->doubts[i] = key->doubts[--key->doubt_count];
-            return;
-        }
-    }
-    violate(text("key %d has version %d instead of %d (TTL %d); 0 means absent",
-                 id, version, current->version, current->ttl));
-}
-
-/* Read and check a key. Return false after an error. */
-static bool key_read(int id) {
     int64_t sent_at = now_ms();
-    struct response response = request("GET", id, "", NULL);
+    struct response got = request("GET", key->id, "", NULL);
 
-    if (response.status == 404)
-        key_observe(id, 0, sent_at);
-    if (response.status == 200) {
-        int version = atoi(response.body);
-        char *expected = value_new(id, version);
-        if (response.len != value_len(id) || strcmp(response.body, expected))
-            violate(text("key %d has a damaged value", id));
-        key_observe(id, version, sent_at);
+    if (got.status == 404)
+        key_observe(key, 0, sent_at);
+    if (got.status == 200) {
+        int number = atoi(got.body);
+        char *expected = value_new(key->id, number);
+
+        if (got.len != strlen(expected) || strcmp(got.body, expected) != 0)
+            violation = text("key %d has a damaged value", key->id);
+        key_observe(key, number, sent_at);
         free(expected);
     }
-    response_free(response);
-    return is_success(response.status);
+    response_free(got);
 }
 
-/* Write a version of a key, or delete the key if the version is 0. */
-static void key_write(int id, int version, int ttl) {
-    struct key *key = &keys[id];
+enum write { PERMANENT, WITH_TTL, DELETION };
+
+static void key_write(struct key *key, enum write kind) {
+    int64_t ttl_ms = 1000 * (1 + random() % TTL_MAX);
     char headers[32] = "";
-    char *value = version != 0 ? value_new(id, version) : NULL;
 
-    if (ttl != 0)
-        snprintf(headers, sizeof headers, "TTL: %d\r\n", ttl);
-    struct state state = {version, ttl, .sent_at = now_ms()};
-    struct response response =
-        request(value != NULL ? "PUT" : "DELETE", id, headers, value);
-    state.applied_by = now_ms();
+    key->current = kind == DELETION ? 0 : ++key->last_sent;
+    char *value = kind == DELETION ? NULL : value_new(key->id, key->current);
+    if (kind == WITH_TTL)
+        sprintf(headers, "TTL: %d\r\n", (int)(ttl_ms / 1000));
 
-    if (is_success(response.status))
-        key->current = state;
-    if (response.status == 504)
-        key_doubt(key, state);
-
-    /* Such a value can take effect and expire before we have seen it. */
-    if (response.status == 504 && ttl != 0)
-        key_doubt(key, (struct state){0});
-    response_free(response);
+    int64_t sent_at = now_ms();
+    struct response got =
+        request(kind == DELETION ? "DELETE" : "PUT", key->id, headers, value);
+    if (kind == WITH_TTL) {
+        key->present_until = sent_at + ttl_ms - CLOCK_SLACK_MS;
+        key->absent_from = now_ms() + ttl_ms + 1000 + CLOCK_SLACK_MS;
+    }
+    if (got.status != 200)
+        key->is_in_doubt = true;
+    response_free(got);
     free(value);
 }
 
 /* The first read sees a loss before the write hides it, and the second read
- * sees a replica that lags. A key with a TTL is left alone until it expires. */
-static void key_exercise(int id, bool is_hot) {
-    long choice = random() % 100;
+ * sees a replica that lags. A key with a TTL is only read until it expires. */
+static void lasting_exercise(struct key *key, bool is_hot) {
+    long percent = random() % 100;
 
-    key_read(id);
-    if (keys[id].current.ttl != 0)
+    key_read(key);
+    if (key->absent_from != 0 || key->is_in_doubt)
         return;
-    if (choice < 3)
-        key_write(id, 0, 0);
-    else if (choice < 6 && is_hot)
-        key_write(id, ++keys[id].last_version, 1 + (int)(random() % TTL_MAX));
+    if (percent < 3)
+        key_write(key, DELETION);
+    else if (percent < 6 && is_hot)
+        key_write(key, WITH_TTL);
     else
-        key_write(id, ++keys[id].last_version, 0);
-    key_read(id);
+        key_write(key, PERMANENT);
+    key_read(key);
+}
+
+/* Write a key that has never existed, and make it go away again. */
+static void passing_exercise(void) {
+    struct key key = {.id = lasting_count + passing_count++};
+    bool has_ttl = key.id % 2 == 0;
+
+    key_write(&key, has_ttl ? WITH_TTL : PERMANENT);
+    if (!has_ttl)
+        key_write(&key, DELETION);
+    key_read(&key);
 }
 
 /* A client is given its first key, and owns every CLIENTS-th key from there. */
 static void *client_fill(void *first) {
-    for (int id = *(int *)first; id < key_count && is_running; id += CLIENTS)
-        key_write(id, ++keys[id].last_version, 0);
+    for (int i = ((struct key *)first)->id; i < lasting_count; i += CLIENTS)
+        key_write(&lasting[i], PERMANENT);
     return NULL;
 }
 
 static void *client_exercise(void *first) {
-    int own_count = key_count / CLIENTS;
-
-    while (is_running) {
+    while (is_running && violation == NULL) {
         bool is_hot = random() % 2 == 0;
-        long count = is_hot ? MIN(HOT_KEYS, own_count) : own_count;
-        key_exercise(*(int *)first + CLIENTS * (int)(random() % count), is_hot);
+        long count = is_hot ? HOT_KEYS : lasting_count / CLIENTS;
+
+        lasting_exercise((struct key *)first + random() % count * CLIENTS,
+                         is_hot);
+        passing_exercise();
         sleep_ms(PACE_MS);
     }
     return NULL;
 }
 
-static void *client_verify(void *first) {
-    for (int id = *(int *)first; id < key_count; id += CLIENTS) {
-        while (violation == NULL && !key_read(id))
-            sleep_ms(PACE_MS);
-    }
+static void *client_check(void *first) {
+    for (int i = ((struct key *)first)->id; i < lasting_count; i += CLIENTS)
+        key_read(&lasting[i]);
     return NULL;
 }
 
 static pthread_t clients[CLIENTS];
 
-static void clients_start(void *(*function)(void *)) {
-    static int firsts[CLIENTS];
-
-    for (int i = 0; i < CLIENTS; i++) {
-        firsts[i] = i;
-        assert_int_equal(
-            pthread_create(&clients[i], NULL, function, &firsts[i]), 0);
-    }
+static void clients_start(void *(*run)(void *)) {
+    for (int i = 0; i < CLIENTS; i++)
+        assert_int_equal(pthread_create(&clients[i], NULL, run, &lasting[i]),
+                         0);
 }
 
 static void clients_join(void) {
@@ -291,133 +278,127 @@ static void clients_join(void) {
 
 /* ---- The operator. A node's directory is $DISKS/disk-NAME/data. */
 
-static double measure(const char *command) {
-    MUST("{ %s; } >measure.out 2>/dev/null", command);
-    return atof(file_read("measure.out", NULL));
-}
-
-static double disk_mb(const struct node *node) {
-    return measure(text("du -sB1 \"$DISKS\"/disk-%s/data", node->name)) / 1e6;
-}
-
-static void operator_rest(void) {
-    sleep_ms(200);
-    EXPECT(violation == NULL, "%s", violation);
-}
-
-static bool is_settled(void) {
-    for (char name = 'a'; name < 'a' + NODES; name++) {
-        const struct node *node = node_named(name);
-        if (node->pid == 0)
-            continue;
-        EXPECT(process_is_running(node->pid), "node %c has exited", name);
-        if (http_status(node->port, "GET /_ready", NULL) != 200 ||
-            !status_has(node, "\"moving\":0,"))
-            return false;
-    }
-    return true;
+/* Let time pass, and fail if a client has seen a wrong answer meanwhile. */
+static void operator_rest(int64_t ms) {
+    for (int64_t until = now_ms() + ms; now_ms() < until; sleep_ms(100))
+        EXPECT(violation == NULL, "%s", violation);
 }
 
 /* Like WAIT_UNTIL, but patient enough for gigabytes. */
 #define AWAIT(condition)                                          \
     for (int64_t give_up_at = now_ms() + SETTLE_MS; !(condition); \
-         operator_rest())                                         \
+         operator_rest(200))                                      \
     EXPECT(now_ms() < give_up_at, "timed out waiting until %s", #condition)
 
-static void node_withdraw(const struct node *node) {
-    int index = node->name[0] - 'a';
+/* Choose one of b, c and d: the spare one, or else a running one. Return it
+ * once no client uses it. */
+static struct node *node_withdraw(bool wants_spare) {
+    int index;
 
+    do
+        index = 1 + (int)(random() % (NODES - 1));
+    while (is_in_service[index] == wants_spare);
     is_in_service[index] = false;
-    WAIT_UNTIL(users[index] == 0);
+    AWAIT(users[index] == 0);
+    return node_named((char)('a' + index));
 }
 
-/* Start a node with a cold cache, and return the seconds per gigabyte of its
- * logs that it has needed to be a replica of all its partitions. */
-static double node_bring_up(struct node *node) {
-    shell("for log in \"$DISKS\"/disk-%s/data/*.log; do [ ! -e \"$log\" ] ||"
-          " dd if=\"$log\" iflag=nocache count=0 status=none; done",
-          node->name);
-    int64_t started_at = now_ms();
+/* Signal a node, and leave it down for a while. A request that begins in the
+ * next moment may still meet the node, or not know yet that it has failed. */
+static void node_fail(const struct node *node, int signal_number) {
+    failed_at = now_ms() + PAUSE_MS;
+    kill(node->pid, signal_number);
+    operator_rest(DOWN_MS);
+}
+
+/* Start a node with a cold cache, or with an empty directory. */
+static void node_begin(struct node *node, bool is_empty) {
+    char *path = text("\"$DISKS\"/disk-%s/data", node->name);
+
+    if (is_empty)
+        MUST("rm -rf %s", path);
+    else
+        MUST("for log in %s/*.log; do"
+             " dd if=\"$log\" iflag=nocache count=0 status=none; done",
+             path);
     node_spawn(node);
-    AWAIT(is_settled());
-    double seconds = (double)(now_ms() - started_at) / 1000;
-    is_in_service[node->name[0] - 'a'] = true;
-    return seconds / (disk_mb(node) / 1000);
 }
 
-enum event { EVENT_KILL, EVENT_RESTART, EVENT_JOIN, EVENT_DECOMMISSION };
-static const char *const event_names[] = {"kill -9", "SIGTERM", "join",
-                                          "decommission"};
-
-/* Return the result of node_bring_up(), or 0 after a decommission. */
-static double event_run(enum event event, struct node *node) {
-    node_withdraw(node);
+/* Cause an event, and return when the cluster has got over it. */
+static void event_cause(enum event event, struct node *node) {
     switch (event) {
-    case EVENT_KILL:
-        failover_until = now_ms() + FAILOVER_MS;
+    case REPLACE:
+    case KILL:
+        node_fail(node, SIGKILL);
         node_kill(node);
-        sleep_ms(4000); /* The others evict the node. */
+        node_begin(node, event == REPLACE);
         break;
-    case EVENT_RESTART:
-        node_stop(node);
+    case JOIN:
+        node_begin(node, true);
         break;
-    case EVENT_JOIN:
-        MUST("rm -rf \"$DISKS\"/disk-%s/data", node->name);
+    case FREEZE:
+        node_fail(node, SIGSTOP);
+        kill(node->pid, SIGCONT);
         break;
-    case EVENT_DECOMMISSION:
-        http_expect(a->port, text("DELETE /_nodes/delete/%s", node->name), "",
-                    NULL, 202);
+    case STOP:
+        node_fail(node, SIGTERM);
+        assert_int_equal(node_wait(node), 0);
+        node_begin(node, false);
+        break;
+    default:
+        assert_int_equal(remove_node(a, node->name), 200);
         AWAIT(!process_is_running(node->pid));
         assert_int_equal(node_wait(node), 0);
-        AWAIT(is_settled());
-        return 0;
     }
-    return node_bring_up(node);
-}
-
-/* Return one of b, c and d at random: the spare one, or else a running one. */
-static struct node *node_choose(bool wants_spare) {
-    for (;;) {
-        struct node *node = node_named((char)('b' + random() % (NODES - 1)));
-        if ((node->pid == 0) == wants_spare)
-            return node;
+    if (event != REMOVE) {
+        AWAIT(is_ready(node) || !process_is_running(node->pid));
+        is_in_service[node->name[0] - 'a'] = true;
     }
+    AWAIT(cluster_is_settled());
 }
 
 /* ---- What node a uses */
 
+static int64_t started_at;
+
 struct usage {
-    double memory_mb, descriptors, disk_mb, live_mb;
+    double keys, memory_mb, descriptors, disk_mb;
 };
 
-static struct usage usage_measure(void) {
-    char *metrics = http(a->port, "GET /_metrics", "", NULL).body;
-    const char *label = "\nestoraje_live_bytes ";
-    const char *live = strstr(metrics, label);
-    char *rss = text("awk '/^VmRSS/ { print $2 }' /proc/%d/status", a->pid);
-
-    assert_non_null(live);
-    return (struct usage){.memory_mb = measure(rss) / 1000,
-                          .descriptors =
-                              measure(text("ls /proc/%d/fd | wc -l", a->pid)),
-                          .disk_mb = disk_mb(a),
-                          .live_mb = atof(live + strlen(label)) / 1e6};
+/* Return the number that a shell command prints. */
+static double measure(const char *command) {
+    MUST("{ %s; } >measure.out 2>/dev/null", command);
+    return atof(file_read("measure.out", NULL));
 }
 
-/* Memory and descriptors must stay near their peak in the first half of the
- * run. Disk use rises and falls, but at most half of a log may be garbage,
- * apart from small logs and the compactions that are due or under way. */
-static void usage_judge(struct usage usage, bool is_first_half) {
-    static struct usage peak;
+/* Print a row for an event that began at `began_at`, and return its numbers. */
+static struct usage usage_print(const char *name, int64_t began_at) {
+    char *memory = text("awk '/^VmRSS/ { print $2 }' /proc/%d/status", a->pid);
+    struct usage usage = {
+        .keys = node_metric(a, "keys"),
+        .memory_mb = measure(memory) / 1000,
+        .descriptors = measure(text("ls /proc/%d/fd | wc -l", a->pid)),
+        .disk_mb = measure("du -sB1 \"$DISKS\"/disk-a/data | cat") / 1e6};
 
-    EXPECT(usage.disk_mb <= 2.15 * usage.live_mb + 200, "disk use has grown");
-    if (is_first_half) {
-        peak.memory_mb = MAX(peak.memory_mb, usage.memory_mb);
-        peak.descriptors = MAX(peak.descriptors, usage.descriptors);
-        return;
-    }
-    EXPECT(usage.memory_mb <= 1.25 * peak.memory_mb + 32, "memory has grown");
-    EXPECT(usage.descriptors <= peak.descriptors + 16, "descriptors leak");
+    printf("%6.1f %-12s %4s %7.0f %12d %9.0f %9.0f %4.0f %7.0f\n",
+           (double)(now_ms() - started_at) / MINUTE_MS,
+           event_names[current_event], name,
+           (double)(now_ms() - began_at) / 1000, passing_count, usage.keys,
+           usage.memory_mb, usage.descriptors, usage.disk_mb);
+    return usage;
+}
+
+/* Judge the end of a round, when node a has every key. Memory and descriptors
+ * must stay near those of the first round. At most half of a log may be
+ * garbage, apart from small logs and from the compaction that is under way. */
+static void usage_judge(struct usage usage, double live_mb) {
+    static struct usage first;
+
+    if (first.keys == 0)
+        first = usage;
+    EXPECT(usage.disk_mb <= 2.1 * live_mb + 100, "disk use has grown");
+    EXPECT(usage.memory_mb <= 1.25 * first.memory_mb + 64, "memory has grown");
+    EXPECT(usage.descriptors <= first.descriptors + 16, "descriptors leak");
 }
 
 /* ---- The run */
@@ -429,72 +410,115 @@ static double soak_setting(const char *name) {
     return atof(value);
 }
 
-/* Deletions keep about 3% of the keys absent, so we write 5% more. */
+/* Start three nodes, and write lasting keys with so many megabytes. */
 static void cluster_fill(double megabytes) {
-    for (double bytes = 0; bytes < 1.05e6 * megabytes; key_count++)
-        bytes += (double)value_len(key_count);
-    assert_true(key_count >= CLIENTS);
-    keys = calloc((size_t)key_count, sizeof *keys);
+    for (double bytes = 0; bytes < 1e6 * megabytes;) {
+        lasting_count++;
+        bytes += (double)value_bytes(lasting_count - 1);
+    }
+    EXPECT(lasting_count >= CLIENTS * HOT_KEYS, "SOAK_MB is too small");
+    lasting = calloc((size_t)lasting_count, sizeof *lasting);
+    for (int i = 0; i < lasting_count; i++)
+        lasting[i].id = i;
 
     cluster_create();
     for (char name = 'a'; name < 'a' + NODES; name++) {
         struct node *node = node_named(name);
+        node->can_have_faults = false;
         node->flags =
             text("%s -dataPath \"$DISKS\"/disk-%c/data", node->flags, name);
     }
     cluster_add("abc");
     is_in_service[0] = is_in_service[1] = is_in_service[2] = true;
-    printf("Writing %d keys with %.0f MB.\n", key_count, 1.05 * megabytes);
+    printf("Writing %d lasting keys with %.0f MB.\n", lasting_count, megabytes);
     clients_start(client_fill);
     clients_join();
 }
 
-/* Run the events at even intervals, and print a row at the end of each. */
-static void events_run(int count, double minutes) {
-    int64_t started_at = now_ms();
+/* Run each event once. The calm takes the rest of the round, but at least half
+ * of it. If that is long enough, all earlier tombstones must be gone. */
+static void round_run(int64_t round_ms, double live_mb) {
+    int64_t ends_at = now_ms() + round_ms;
 
-    printf("%30s %19s %30s\n", "", "clients", "node a");
-    printf("%6s %-14s %8s %9s %9s %7s %4s %8s %8s\n", "minute", "event",
-           "s per GB", "errors", "slowest s", "RSS MB", "fds", "disk MB",
-           "live MB");
-    for (int i = 0; i < count; i++) {
-        enum event event = (enum event)((size_t)i % COUNT(event_names));
-        struct node *node = node_choose(event == EVENT_JOIN);
-        int64_t ends_at =
-            started_at + (int64_t)(minutes * 6e4) * (i + 1) / count;
+    for (enum event event = REPLACE; event < CALM; event++) {
+        struct node *node = node_withdraw(event == JOIN);
+        int64_t began_at = now_ms();
 
-        slowest_ms = 0;
-        error_count = 0;
-        double cost = event_run(event, node);
-        while (now_ms() < ends_at)
-            operator_rest();
-        AWAIT(is_settled());
-
-        struct usage usage = usage_measure();
-        printf("%6.1f %-12s %s %8s %9d %9.2f %7.0f %4.0f %8.0f %8.0f\n",
-               (double)(now_ms() - started_at) / 6e4, event_names[event],
-               node->name, cost > 0 ? text("%.1f", cost) : "-", error_count,
-               (double)slowest_ms / 1000, usage.memory_mb, usage.descriptors,
-               usage.disk_mb, usage.live_mb);
-        usage_judge(usage, 2 * i < count);
+        current_event = event;
+        event_cause(event, node);
+        usage_print(node->name, began_at);
+        operator_rest(round_ms / 60); /* Repairs go on after the event. */
     }
+
+    int earlier_count = passing_count;
+    int64_t calm_at = now_ms();
+    current_event = CALM;
+    operator_rest(MAX(ends_at - calm_at, round_ms / 2));
+    struct usage usage = usage_print("", calm_at);
+    usage_judge(usage, live_mb);
+    if (now_ms() - calm_at >= TOMBSTONE_MS)
+        EXPECT(usage.keys <= lasting_count + passing_count - earlier_count,
+               "tombstones have stayed for over ten minutes");
+    else
+        printf("The calm was too short to show that tombstones go.\n");
+}
+
+/* Print what the clients have seen. Return the number of forbidden errors. */
+static int tallies_print(void) {
+    int forbidden_errors = 0;
+
+    printf("\n%-12s %9s %10s %11s %7s %10s\n", "event", "requests",
+           "slowest ms", "over 0.5 s", "errors", "forbidden");
+    for (enum event event = FILL; event <= CHECK; event++) {
+        struct tally t = tallies[event];
+
+        printf("%-12s %9d %10d %11d %7d %10d\n", event_names[event], t.requests,
+               (int)t.slowest_ms, t.pauses, t.errors, t.forbidden_errors);
+        forbidden_errors += t.forbidden_errors;
+    }
+    return forbidden_errors;
+}
+
+/* Expect that the listings have no passing key and the right number of lasting
+ * ones, and that repair comes to an end. */
+static void cluster_check(void) {
+    int present_count = 0;
+
+    for (int i = 0; i < lasting_count; i++)
+        if (lasting[i].current != 0)
+            present_count++;
+    http_expect_body(a->port, "/?list&prefix=passing/", "");
+    char *keys = http_expect(a->port, "GET /?list", "", NULL, 200).body;
+    assert_int_equal(occurrences(keys, "\n"), present_count);
+    for (char name = 'a'; name < 'a' + NODES; name++)
+        if (node_named(name)->pid != 0)
+            AWAIT(node_metric(node_named(name), "unconfirmed_records") == 0);
 }
 
 TEST_CASE(soak) {
-    pthread_t watcher;
+    double megabytes = soak_setting("SOAK_MB");
+    double rounds = soak_setting("SOAK_ROUNDS");
+    double round_ms = soak_setting("SOAK_MINUTES") * MINUTE_MS / rounds;
 
     alarm(0); /* Cancel the harness's time limit for a test. */
-    assert_int_equal(pthread_create(&watcher, NULL, stall_watch, NULL), 0);
-    cluster_fill(soak_setting("SOAK_MB"));
+    cluster_fill(megabytes);
+    printf("The last four columns are about node a.\n"
+           "%6s %-12s %4s %7s %12s %9s %9s %4s %7s\n",
+           "minute", "event", "node", "seconds", "passing keys", "keys",
+           "memory MB", "fds", "disk MB");
+    started_at = now_ms();
     clients_start(client_exercise);
-    events_run((int)soak_setting("SOAK_EVENTS"), soak_setting("SOAK_MINUTES"));
+    for (int i = 0; i < rounds; i++)
+        round_run((int64_t)round_ms, megabytes);
     is_running = false;
     clients_join();
-    pthread_join(watcher, NULL);
 
-    clients_start(client_verify);
+    sleep_ms((TTL_MAX + 2) * 1000); /* Every TTL ends. */
+    current_event = CHECK;
+    clients_start(client_check);
     clients_join();
-    printf("All %d keys are right after %d requests and %d expiries.\n"
-           "The machine stalled %d times.\n",
-           key_count, request_count, expiry_count, stall_count);
+    int forbidden_errors = tallies_print();
+    EXPECT(forbidden_errors == 0, "the contract forbids %d of the errors",
+           forbidden_errors);
+    cluster_check();
 }

@@ -1,12 +1,13 @@
 #!/bin/sh
 # The long run: a cluster with gigabytes of data serves checked clients, while
-# nodes are killed, restarted, added and decommissioned. soak.c has the checks.
+# nodes fail, return, join and leave. soak.c has the checks.
 #
 # Usage: make soak [SETTING=VALUE...]
 #
-#   SOAK_MINUTES   how long the run lasts once the data is written; 60
+#   SOAK_MINUTES   the least time that it runs once the data is written; 60
 #   SOAK_MB        the live data, in megabytes; 5000
-#   SOAK_EVENTS    the number of kills, restarts, joins and decommissions; 16
+#   SOAK_ROUNDS    how often each kind of event happens; 3. A round needs 20
+#                  minutes to be sure of showing that tombstones go
 #   ESTORAJE       the executable to test
 #
 # Each of the four nodes gets a disk from slowdisk.sh, which has further
@@ -15,7 +16,7 @@
 set -eu
 cd "$(dirname "$0")/.."
 export SOAK_MINUTES="${SOAK_MINUTES:-60}" SOAK_MB="${SOAK_MB:-5000}"
-export SOAK_EVENTS="${SOAK_EVENTS:-16}"
+export SOAK_ROUNDS="${SOAK_ROUNDS:-3}"
 
 clean_up() {
     for disk in "$dir"/disk-?; do
