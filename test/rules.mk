@@ -34,7 +34,7 @@ QUICK := $(filter-out $(FLOODS) $(SLOW),$(PROGRAMS))
 test: ## Run the tests (or one program: make test-http ONLY='*chunk*')
 	@echo 'The tests take about three minutes on two cores.'
 	@$(MAKE) -s -j2 $(SERVER) $(SLOW) $(QUICK)
-	@$(RUN) $(SLOW) $(QUICK)
+	@$(RUN) $(SLOW) sim $(QUICK)
 test-floods:
 	@echo 'The floods take about three minutes.'
 	@$(MAKE) -s -j2 $(SERVER) $(FLOODS)
@@ -66,6 +66,26 @@ build/slowdisk: bench/slowdisk.c
 	@CC='$(CC)' .ops/need.sh fuse3/fuse_opt.h:libfuse3-dev mkfs.ext4:e2fsprogs
 	mkdir -p build && $(COMPILE) -o $@ $< -lfuse3
 .PHONY: test test-floods soak tools plain-server
+
+# ---- The simulation. sim/main.c describes its settings.
+
+# SIM_CHECKS may name a sanitizer. Each value gets a directory of its own.
+SIM := build/sim-$(firstword $(shell echo '$(CC) $(SIM_CHECKS)' | cksum))
+
+story: $(SIM)/sim ## Type commands to a simulated cluster, or run a story (NAME=write-back)
+	@test/sim/story.sh $< print '$(if $(filter command%,$(origin NAME)),$(NAME),-)'
+stories: $(SIM)/sim
+	@test/sim/story.sh $< $(if $(REWRITE),rewrite,check) test/stories/*.txt
+sim: $(SIM)/sim $(SIM)/server.so ## Simulate faults (RUNS=..., DURATION=..., SEED=...)
+	@$^
+mutants: $(SIM)/sim
+	@test/sim/mutants.sh $<
+
+$(SIM)/sim: $(filter-out %/server.c,$(wildcard test/sim/*.[ch]))
+	@$(ANNOUNCE) && $(COMPILE) $(SIM_CHECKS) -rdynamic -o $@ $(filter %.c,$^) -ldl
+$(SIM)/server.so: $(PROGRAM) test/sim/server.[ch] test/sim/build.sh
+	@$(ANNOUNCE) && CC='$(CC)' test/sim/build.sh estoraje.c $(@D) -O2 -g $(SIM_CHECKS)
+.PHONY: story stories sim mutants
 
 # ---- Other checks.
 

@@ -3,10 +3,10 @@
 #
 # Usage: run.sh PROGRAM...
 #
-# Each PROGRAM is a cmocka program. The script prints its progress, a line for
-# each program, the output of each test that failed, and the reasons for
-# skipping tests. The full output is kept in build/results/. JOBS is the number
-# of programs that run at a time.
+# A PROGRAM is a cmocka program, or "sim" for the stories and a short simulation.
+# The script prints its progress, a line for each program, the output of each
+# test that failed, and the reasons for skipping tests. The full output is kept
+# in build/results/. JOBS is the number of programs that run at a time.
 set -u
 results=build/results
 
@@ -17,6 +17,15 @@ ulimit -Sn 1024
 # Old sanitizers crash at random under the address space randomization of
 # recent kernels, so turn it off where that is allowed.
 without_aslr=$(setarch -R echo setarch -R 2>/dev/null)
+
+# The simulation has a low priority, because the other tests run in real time.
+simulate() {
+    for target in stories sim; do
+        echo "[ RUN      ] $target"
+        RUNS=300 nice -n 19 make -s $target && echo "[       OK ] $target" ||
+            echo "[  FAILED  ] $target"
+    done
+}
 
 # summarize NAME EXIT_CODE SECONDS
 # Read cmocka's output. A program that dies counts as one more failed test.
@@ -42,7 +51,11 @@ summarize() {
 run() {
     result=$results/${1##*/}
     started=$(date +%s)
-    $without_aslr "$1" >"$result.log" 2>&1
+    if [ "$1" = sim ]; then
+        simulate >"$result.log" 2>&1
+    else
+        $without_aslr "$1" >"$result.log" 2>&1
+    fi
     code=$?
     seconds=$(($(date +%s) - started))
     summarize "${1##*/}" "$code" "$seconds" <"$result.log" >"$result.summary"

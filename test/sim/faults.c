@@ -1,324 +1,309 @@
 /*
- * faults.c - The faults, and runs that inject them at random.
+ * faults.c - What goes wrong in a random run.
  *
- * Each run uses its own subset of the faults, since bugs that need several of
- * one kind would hardly appear in an even mix (Groce and others, "Swarm
- * Testing", 2012). Some faults come at random times. Others are aimed at the
- * moments just after a new view, a rename or a PUT.
+ * Each run picks some kinds of fault, and injects only those. That reaches rare
+ * combinations more often than a mix of all kinds would (Groce and others,
+ * "Swarm testing", 2012). A fault lasts for a random time, so faults overlap.
+ *
+ * In a calm run, all faults hit one victim or etcd, and three nodes stay.
+ * clients.c then checks that the clients of the other nodes notice nothing.
  */
 #include "sim.h"
 
-/* Every fault works with these. It returns false if it is not possible now, or
- * if may_damage() forbids it. */
-static struct machine *victim, *other;
-static int64_t until;
+#define is_calm() (settings.victim != 0)
 
-/* Mark all logs of a machine as damaged. Return false if that is too much. */
-static bool damage_logs(struct machine *m, enum damage damage) {
-    for (int partition = 0; partition < CHAINS; partition++)
-        if (!may_damage(m, partition, damage))
-            return false;
-    for (int partition = 0; partition < CHAINS; partition++)
-        m->damage[partition] = damage;
-    return true;
-}
+struct fault {
+    struct machine *m, *other;
+    int64_t until;
+};
 
 /* ---- Processes. */
 
-static bool crash(void) {
-    process_kill(victim, false);
-    victim->restart_at = PICK(now, until);
-    return true;
+static void crash(struct fault f) {
+    process_kill(f.m, false);
+    f.m->restart_at = f.until;
 }
 
-static bool pause_process(void) {
-    victim->paused_until = until;
-    return true;
+static void terminate(struct fault f) {
+    if (f.m->process.listener != NULL)
+        f.m->process.on_sigterm(SIGTERM);
+    f.m->restart_at = f.until;
 }
 
-/* The handler only sets a flag, which the event loop sees on its next tick. */
-static bool terminate(void) {
-    if (victim->process.on_sigterm == NULL)
-        return false;
-    victim->process.on_sigterm(SIGTERM);
-    return true;
+/* With `-sync second`, the contract lets a power cut undo writes. */
+static void cut_power(struct fault f) {
+    process_kill(f.m, settings.syncs_always);
+    f.m->restart_at = f.until;
 }
 
-/* With -sync second, a power cut leaves an old copy. */
-static bool cut_power(void) {
-    if (!settings.syncs_always && !damage_logs(victim, DAMAGE_OLD))
-        return false;
-    process_kill(victim, true);
-    disk_lose_power(&victim->disk);
-    victim->restart_at = PICK(now, until);
-    return true;
+static void cut_all_power(struct fault f) {
+    FOR_EACH_MACHINE(m)
+        if (m->state != UNUSED)
+            cut_power((struct fault){
+                m, NULL, MIN(f.until, now + random_time(3 * SECOND))});
 }
 
-static bool cut_all_power(void) {
-    for (victim = machines; victim < ETCD && settings.syncs_always; victim++)
-        if (victim->state != UNUSED)
-            cut_power();
-    return settings.syncs_always;
+static void freeze(struct fault f) {
+    f.m->paused_until = f.until;
 }
 
 /* ---- The network. */
 
-static void cut(struct machine *from, const struct machine *to) {
-    from->cut_until[to - machines] = MAX(from->cut_until[to - machines], until);
+static void cut_one_way(struct fault f) {
+    if (one_in(2))
+        f.m->cut_until[f.other - machines] = f.until;
+    else
+        f.other->cut_until[f.m - machines] = f.until;
 }
 
-/* Cut a set of machines off from the other nodes, and perhaps from etcd. */
-static bool isolate(unsigned set, bool loses_etcd) {
-    FOR_EACH_MACHINE (in) {
-        for (struct machine *out = machines; out <= ETCD; out++) {
-            bool is_outside = out == ETCD ? loses_etcd : !(set & BIT(out));
-
-            if ((set & BIT(in)) && is_outside) {
-                cut(in, out);
-                cut(out, in);
-            }
-        }
-    }
-    return true;
+static void cut_link(struct fault f) {
+    f.m->cut_until[f.other - machines] = f.until;
+    f.other->cut_until[f.m - machines] = f.until;
 }
 
-static bool isolate_one(void) {
-    return isolate(BIT(victim), one_in(2));
+static void isolate(struct fault f) {
+    for (f.other = machines; f.other <= ETCD; f.other++)
+        if (f.other != f.m && (f.other != ETCD || one_in(2)))
+            cut_link(f);
 }
 
-static bool isolate_two(void) {
-    return isolate(BIT(victim) | BIT(other), one_in(2));
+/* Divide the machines, including unused ones and etcd, into two groups. */
+static void split(struct fault f) {
+    uint32_t sides = random_bits();
+
+    for (int i = 0; i <= MACHINES; i++)
+        for (int j = 0; j <= MACHINES; j++)
+            if ((sides >> i & 1) != (sides >> j & 1))
+                machines[i].cut_until[j] = f.until;
 }
 
-static bool stop_etcd(void) {
-    return isolate(UINT32_MAX, true);
+static void delay(struct fault f) {
+    f.m->extra_delay[f.other - machines] = PICK(0, 20, 300, 2000) * MS;
 }
 
-static bool mute_etcd(void) {
-    cut(ETCD, victim);
-    return true;
+static void clog_link(struct fault f) {
+    network_clog(f.m, f.other, f.until);
 }
 
-static bool cut_one_way(void) {
-    cut(victim, other);
-    return true;
+static void reset(struct fault f) {
+    network_reset(f.m);
 }
 
-static bool stall_link(void) {
-    cut(victim, other);
-    cut(other, victim);
-    return true;
+static void freeze_etcd(struct fault f) {
+    ETCD->paused_until = f.until;
 }
 
-static bool reset_links(void) {
-    network_reset_links(victim);
-    return true;
+static void cut_from_etcd(struct fault f) {
+    cut_link((struct fault){f.m, ETCD, f.until});
+}
+
+/* ---- Clocks. Besides these faults, each has a skew of up to 25 seconds. */
+
+/* The contract assumes that the clocks do not all go back together. They would
+ * at the end of this fault, so it never hits all machines. */
+static void set_clock(struct fault f) {
+    bool is_another_right = false;
+
+    FOR_EACH_MACHINE(m)
+        if (m != f.m && m->state == RUNNING && m->jump_until <= now)
+            is_another_right = true;
+    if (!is_another_right || now < f.m->jump_until)
+        return;
+    f.m->jump = PICK(-1, 1) * PICK(5, 30, 60, 70, 400, 4000) * SECOND;
+    f.m->jump_until = f.until;
+    trace("  the clock jumps by %.0f s", seconds(f.m->jump));
+}
+
+/* Set all clocks forward. Tombstones can then go while other faults last. */
+static void leap(struct fault f) {
+    (void)f;
+    leaped_time += PICK(30, 290, 400, 400, 400) * SECOND;
 }
 
 /* ---- Disks. */
 
-static bool hang_disk(void) {
-    victim->disk.hung_until = until;
-    return true;
+static void hang_disk(struct fault f) {
+    f.m->disk.hung_until = f.until;
 }
 
-static bool fill_disk(void) {
-    victim->disk.room = (size_t)PICK(0, 100, 1000, 8000);
-    victim->disk.full_until = until;
-    return true;
+static void slow_compaction(struct fault f) {
+    f.m->disk.copy_hung_until = f.until;
 }
 
-static bool empty_disk(void) {
-    if (!damage_logs(victim, DAMAGE_EMPTY))
-        return false;
-    process_kill(victim, one_in(2));
-    victim->disk = disk_new();
-    return true;
+/* The server's reserve is 64 MiB, and it uses half of that for late stores. */
+static void fill_disk(struct fault f) {
+    f.m->disk.full_until = f.until;
+    f.m->disk.room = (size_t)PICK(0, 300, 10 << 20, 50 << 20);
 }
 
-static bool empty_two_disks(void) {
-    if (!empty_disk())
-        return false;
-    fault_inject("empty disk", other, NULL, until);
-    return true;
+/* Most runs lose only one disk, because a second loss may need accept-loss. */
+static bool may_lose_data(void) {
+    return loss_count == 0 || is_calm() || one_in(12);
 }
 
-static bool restore_disk(void) {
-    if (victim->disk.backup == NULL || !damage_logs(victim, DAMAGE_OLD))
-        return false;
-    victim->disk = (struct disk){.files = victim->disk.backup};
-    return crash();
+static void corrupt_log(struct fault f) {
+    if (may_lose_data() && disk_damage_log(&f.m->disk, false))
+        loss_count++;
 }
 
-static bool corrupt_log(void) {
-    int partition = random_below(CHAINS);
+static void delete_log(struct fault f) {
+    crash(f);
+    if (may_lose_data() && disk_damage_log(&f.m->disk, true))
+        loss_count++;
+}
 
-    if (!may_damage(victim, partition, DAMAGE_OLD) ||
-        !disk_corrupt(&victim->disk, partition, (size_t)random_time(2000)))
-        return false;
-    victim->damage[partition] = DAMAGE_OLD;
-    return true;
+static void replace_disk(struct fault f) {
+    if (!may_lose_data())
+        return;
+    crash(f);
+    f.m->disk = disk_new();
+    loss_count++;
 }
 
 /* ---- Membership. */
 
-static bool join(void) {
-    return (int)strlen(newest.members) <= settings.node_count &&
-           operator_add_node() != NULL;
+/* Start a node under a name that is in use, while the old one may still run. */
+static void replace_node(struct fault f) {
+    if (may_lose_data() && operator_start_empty(f.m->name) != NULL)
+        loss_count++;
 }
 
-static bool decommission(void) {
-    return operator_decommission(victim->name);
+static void add_node(struct fault f) {
+    char name = (char)('a' + random_below(26));
+    int used_count = 0;
+
+    (void)f;
+    FOR_EACH_MACHINE(m) {
+        if (m->state != UNUSED && m->name == name)
+            return;
+        if (m->state != UNUSED)
+            used_count++;
+    }
+    if (used_count < MACHINES - 2 && strchr(etcd_view.names, name) == NULL)
+        operator_start_empty(name);
 }
 
-static bool die_for_good(void) {
-    if (strchr(newest.members, victim->name) == NULL || !empty_disk())
-        return false;
-    victim->state = DEAD;
-    decommission();
-    return true;
+static void *removal_main(void *name) {
+    struct machine *asked = random_running_machine();
+
+    if (asked != NULL)
+        operator_remove((char)(intptr_t)name, asked);
+    return NULL;
 }
 
-/* Start an empty node under the name of one that goes on running. */
-static bool replace(void) {
-    if (victim->server->view() == NULL)
-        return false;
-    for (int partition = 0; partition < CHAINS; partition++)
-        if (!may_damage(victim, partition, DAMAGE_EMPTY))
-            return false;
-    struct machine *replacement = operator_start_empty(victim->name);
-    if (replacement == NULL)
-        return false;
-    victim->is_zombie = true;
-    damage_logs(replacement, DAMAGE_EMPTY);
-    return one_in(2) || isolate(BIT(victim), true);
+/* Remove any node, and most often the one that has joined last. */
+static void remove_node(struct fault f) {
+    int count = (int)strlen(etcd_view.names), staying_count = 0;
+    int index = one_in(2) ? random_below(count) : count - 1;
+
+    if (count == 0)
+        return;
+    for (int i = 0; i < count; i++)
+        if (i != index && !operator_is_removing(etcd_view.names[i]))
+            staying_count++;
+    if (staying_count < 3 && (is_calm() || !one_in(4)))
+        return;
+
+    /* A node that runs cannot be removed while another is down. */
+    f.m = etcd_view.machines[index];
+    if (!is_calm() && f.m->state == RUNNING && one_in(2))
+        crash(f);
+    fiber_spawn(OUTSIDE, removal_main,
+                (void *)(intptr_t)etcd_view.names[index]);
+    let_others_finish();
 }
 
 /* ---- Choosing faults. */
 
-/* A standalone node gets only the LOCAL faults. While etcd has gone back, no
- * node may lose its DATA or its membership; see etcd_go_back(). */
-static const struct fault {
+#define KIND(function, hits_many) \
+    { #function, function, hits_many }
+
+static const struct kind {
     const char *name;
-    bool (*inject)(void);
-    enum { LOCAL, NETWORK, DATA } kind;
-    bool has_other;
-} faults[] = {
-    {"crash", crash, LOCAL, false},
-    {"pause", pause_process, LOCAL, false},
-    {"SIGTERM", terminate, LOCAL, false},
-    {"power cut", cut_power, LOCAL, false},
-    {"power cut on all nodes", cut_all_power, LOCAL, false},
-    {"hung disk", hang_disk, LOCAL, false},
-    {"full disk", fill_disk, LOCAL, false},
-    {"node isolated", isolate_one, NETWORK, false},
-    {"two nodes isolated", isolate_two, NETWORK, true},
-    {"etcd down", stop_etcd, NETWORK, false},
-    {"no replies from etcd", mute_etcd, NETWORK, false},
-    {"link cut one way", cut_one_way, NETWORK, true},
-    {"link stalled", stall_link, NETWORK, true},
-    {"links reset", reset_links, NETWORK, false},
-    {"empty disk", empty_disk, DATA, false},
-    {"two empty disks", empty_two_disks, DATA, true},
-    {"old disk", restore_disk, DATA, false},
-    {"corrupt log", corrupt_log, DATA, false},
-    {"another node joins", join, DATA, false},
-    {"decommission", decommission, DATA, false},
-    {"node dead for good", die_for_good, DATA, false},
-    {"running node replaced", replace, DATA, false},
+    void (*inject)(struct fault f);
+    bool hits_many; /* A calm run does without it. */
+} kinds[] = {
+    KIND(crash, false),        KIND(terminate, false),
+    KIND(cut_power, false),    KIND(cut_all_power, true),
+    KIND(freeze, false),       KIND(cut_one_way, false),
+    KIND(cut_link, false),     KIND(isolate, false),
+    KIND(split, true),         KIND(delay, false),
+    KIND(clog_link, false),    KIND(reset, false),
+    KIND(freeze_etcd, false),  KIND(cut_from_etcd, false),
+    KIND(set_clock, false),    KIND(leap, true),
+    KIND(hang_disk, false),    KIND(slow_compaction, false),
+    KIND(fill_disk, false),    KIND(corrupt_log, false),
+    KIND(delete_log, false),   KIND(replace_disk, false),
+    KIND(replace_node, false), KIND(add_node, false),
+    KIND(remove_node, false),
 };
 
-static bool is_enabled[COUNT(faults)];
-static int aim_percent;
-static int64_t next_aim_at = NEVER;
+static struct fiber
+    *injector; /* It is set while it waits for the next fault. */
+static struct machine *target;
 
-/* Inject the fault with a name such as "crash". Return false if it refuses. */
-bool fault_inject(const char *name, struct machine *first,
-                  struct machine *second, int64_t end) {
-    const struct fault *fault = faults;
-
-    while (strcmp(fault->name, name) != 0)
-        fault++;
-    victim = first;
-    other = second;
-    until = end;
-    if ((fault->has_other && other == NULL) || !fault->inject())
-        return false;
-    count("faults", fault->name);
-    if (fault->has_other)
-        trace("FAULT at %c and %c, until %.3f at most: %s", first->name,
-              second->name, seconds(end), name);
-    else
-        trace("FAULT at %c, until %.3f at most: %s", first->name, seconds(end),
-              name);
-    return true;
-}
-
-static bool is_allowed(const struct fault *fault) {
-    if (settings.is_standalone)
-        return fault->kind == LOCAL;
-    if (etcd_has_gone_back && fault->kind == DATA)
-        return false;
-    return is_enabled[fault - faults];
-}
-
-void fault_inject_any(void) {
-    for (int tries = 0; tries < 20 && now < settings.faults_until; tries++) {
-        const struct fault *fault = &faults[random_below(COUNT(faults))];
-        struct machine *m = random_running_machine(NULL);
-        int64_t end = now + random_time(6 * SECOND) + PICK(0, 1200 * MS);
-
-        if (m == NULL || !is_allowed(fault))
-            continue;
-        if (fault_inject(fault->name, m, random_running_machine(m),
-                         MIN(end, settings.faults_until)))
-            return;
+/* Perhaps let the next fault come right now, because something delicate is
+ * under way. It then hits `m`, unless that is NULL. */
+void faults_aim(struct machine *m) {
+    if (injector != NULL && one_in(m != NULL ? 20 : 3)) {
+        target = m;
+        fiber_wake(injector, now + random_time(20 * MS));
     }
 }
 
-static void *aimed_fault(void *unused) {
-    sleep_for(random_time(2 * (settings.network_delay + settings.sync_delay)));
-    fault_inject_any();
-    return unused;
+/* Return a machine that is in use, with the given name unless that is 0. */
+static struct machine *random_machine(char name) {
+    for (int try = 0; try < 50; try++) {
+        struct machine *m = &machines[random_below(MACHINES)];
+
+        if (m->state != UNUSED && (name == 0 || m->name == name))
+            return m;
+    }
+    return NULL;
 }
 
-/* Perhaps inject a fault in a moment. We leave gaps, or nothing would work. */
-void faults_aim(void) {
-    if (now < next_aim_at || random_below(100) >= aim_percent)
+static void inject(const struct kind *kind) {
+    int64_t duration = random_time(PICK(1, 8, 30, 120) * SECOND);
+    struct fault f = {random_machine(settings.victim), random_machine(0),
+                      MIN(now + duration, settings.faults_until)};
+
+    if (target != NULL && target->state != UNUSED && !is_calm())
+        f.m = target;
+    target = NULL;
+    if (f.m == NULL || f.other == NULL || (kind->hits_many && is_calm()))
         return;
-    next_aim_at = now + random_time(4 * SECOND);
-    fiber_spawn(OUTSIDE, aimed_fault, NULL);
+    while (f.other == f.m)
+        f.other = &machines[random_below(MACHINES)];
+    trace("FAULT: %s on %c (and %c) until %.3f", kind->name, f.m->name,
+          MAX(f.other->name, '-'), seconds(f.until));
+    kind->inject(f);
 }
 
-/* Start a cluster, and inject faults until their time is over. */
+/* Inject faults until their time is over. Then end those that have no end. */
 void faults_run(void) {
-    int64_t gap = PICK(1000, 2000, 4000) * MS;
-    int enabled_percent = (int)PICK(15, 30, 60);
+    const struct kind *chosen[12];
+    int kind_count = 2 + random_below(COUNT(chosen) - 1);
+    int64_t interval = PICK(1, 2, 4) * SECOND;
 
-    settings.node_count = (int)PICK(1, 2, 3, 3, 3, 3, 3, 4, 4, 5);
-    settings.network_delay = PICK(300, 3000, 20000, 60000);
-    settings.sync_delay = PICK(1, 20, 150) * MS;
-    settings.link_speed = (int)PICK(0, 0, 30000, 200000);
-    settings.disk_speed = (int)PICK(0, 0, 15000, 100000);
-    settings.hiccup_percent = (int)PICK(0, 10, 30, 100);
-    settings.faults_until = PICK(8, 12, 20) * SECOND;
-    settings.is_standalone = settings.node_count == 1;
-    if (settings.is_standalone)
-        settings.think_time /= 4;
-    for (int i = 0; i < COUNT(faults); i++)
-        is_enabled[i] = random_below(100) < enabled_percent;
-    aim_percent = (int)PICK(0, 3, 10, 30);
-    bool damages_etcd = one_in(4) && !settings.is_standalone;
+    /* Faults that move data or let time pass make the others interesting. */
+    for (int i = 0; i < kind_count; i++) {
+        void (*favorites[])(struct fault) = {leap, add_node, remove_node};
+        bool is_favorite = i < COUNT(favorites) && one_in(2);
 
-    cluster_start();
-    if (!one_in(8))
-        sleep_for(1500 * MS); /* Most clusters may form in peace. */
-    next_aim_at = now;
-    while (now < settings.faults_until) {
-        if (damages_etcd && one_in(4))
-            etcd_go_back();
-        else
-            fault_inject_any();
-        sleep_for(MIN(random_below((int)gap), settings.faults_until - now));
+        do
+            chosen[i] = &kinds[random_below(COUNT(kinds))];
+        while (is_favorite && chosen[i]->inject != favorites[i]);
     }
+    for (;;) {
+        int64_t pause = random_time(interval);
+
+        injector = this_fiber;
+        wait_until(MIN(now + pause, settings.faults_until));
+        injector = NULL;
+        if (now >= settings.faults_until)
+            break;
+        inject(chosen[random_below(kind_count)]);
+    }
+    FOR_EACH_MACHINE(m)
+        network_heal(m);
 }

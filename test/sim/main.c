@@ -11,43 +11,60 @@
  */
 #include "sim.h"
 
-#include <stdatomic.h>
 #include <sys/mman.h>
-#include <sys/prctl.h>
 #include <sys/resource.h>
 #include <sys/wait.h>
 
 struct settings settings;
+struct tuning tuning;
 long seed;
 bool is_tracing;
-struct fiber *director;
 
 /* ---- One run. */
 
-void cluster_start(void) {
-    trace("%d nodes, -sync %s", settings.node_count,
-          settings.syncs_always ? "always" : "second");
-    fiber_spawn(OUTSIDE, operator_restart_nodes, NULL);
-    for (int i = 0; i < settings.node_count; i++)
-        operator_add_node();
-    clients_start();
+/* Choose the settings that do not depend on the cluster. */
+static void choose_settings(bool is_calm) {
+    settings.syncs_always = !one_in(5);
+    settings.network_delay = PICK(1, 3, is_calm ? 5 : 30) * MS;
+    settings.sync_delay = PICK(1, 10, is_calm ? 20 : 200) * MS;
+    settings.think_time = PICK(1, 3, 8) * SECOND;
+    settings.hiccup_percent = (int)PICK(0, 10, 100);
+    tuning.walk_interval = (uint64_t)PICK(300 * MS, SECOND, 5 * SECOND);
+    tuning.garbage_bytes = (uint64_t)PICK(0, 500, 5000);
+    tuning.slice_bytes = (uint64_t)PICK(1, 200, 5000);
+
+    int max_skew = (int)PICK(0, 1, 25);
+    FOR_EACH_MACHINE(m)
+        m->skew = (random_below(2000 * max_skew + 1) - 1000 * max_skew) * MS;
 }
 
-/* An overload, a script and the random faults each choose the remaining
- * settings, start the cluster, and return when they have done their harm. */
+/* This fiber directs a run. A check that fails ends the process. */
 static void *direct(void *unused) {
-    settings.syncs_always = !one_in(3);
-    settings.window = (size_t)PICK(600, 4000, 100000);
-    settings.think_time = PICK(500, 1000, 2000) * MS;
-    if (one_in(12))
-        overload_run();
-    else if (one_in(6))
-        script_run();
-    else
-        faults_run();
-    operator_await_convergence();
-    clients_finish();
+    bool is_calm = one_in(3);
+
+    choose_settings(is_calm);
+    operator_start_cluster((int)PICK(is_calm ? 3 : 2, 3, 3, 3, 3, 4, 4, 5));
+    if (is_calm || !one_in(8))
+        operator_settle();
+    if (is_calm)
+        settings.victim = random_running_machine()->name;
+    settings.faults_until = now + PICK(5, 12, 25) * SECOND;
+    trace("-sync %s, and the victim is %c",
+          settings.syncs_always ? "always" : "second",
+          MAX(settings.victim, '-'));
+
+    clients_start();
+    faults_run();
+    clients_await();
     history_check();
+
+    /* A restart shows what the logs really hold, and finds any corruption. */
+    bool restarts_all = one_in(3);
+    FOR_EACH_MACHINE(m)
+        if (restarts_all || m->disk.is_corrupt)
+            process_kill(m, false);
+    operator_settle();
+    operator_check_records();
     _exit(0);
     return unused;
 }
@@ -58,9 +75,9 @@ static bool run(void) {
     int status = -1;
 
     if (fork() == 0) {
-        setrlimit(RLIMIT_CPU, &(struct rlimit){5, 6});
+        setrlimit(RLIMIT_CPU, &(struct rlimit){10, 11});
         random_state = (uint64_t)seed * 0x2545f4914f6cdd1d;
-        director = fiber_spawn(OUTSIDE, direct, NULL);
+        fiber_spawn(OUTSIDE, direct, NULL);
         fibers_run();
     }
     wait(&status);
@@ -77,27 +94,23 @@ void __asan_handle_no_return(void) {
 
 /* ---- Many runs. */
 
-/* All processes share this memory. */
-static struct totals {
-    _Atomic long started, passed, failed;
-    struct counter {
-        const char *_Atomic name, *group;
-        _Atomic long total;
-    } counters[128];
-} * totals;
+/* The runs share this memory with us. */
+static struct counter {
+    const char *name;
+    long total;
+} * counters;
 
-/* Count an event, so that the report shows what the runs have covered. The name
- * is a string literal. Another process may be claiming the same counter. */
-void count(const char *group, const char *name) {
-    struct counter *c = totals->counters;
+#define COUNTERS_MAX 64
 
-    while (c->name != name) {
-        if (c->name != NULL)
-            c++;
-        else
-            atomic_compare_exchange_strong(&c->name, &(const char *){0}, name);
-    }
-    c->group = group;
+/* Count an event, so that the report shows what the runs have covered. */
+void count_if(bool has_happened, const char *name) {
+    struct counter *c = counters;
+
+    if (!has_happened)
+        return;
+    while (c->name != NULL && !is(c->name, name))
+        c++;
+    c->name = name;
     c->total++;
 }
 
@@ -106,35 +119,18 @@ static long setting(const char *name, long otherwise) {
     return text != NULL && text[0] != '\0' ? atol(text) : otherwise;
 }
 
-/* Take seeds until there have been enough. Each processor has such a worker. */
-static _Noreturn void work(void) {
+int main(int argc, char **argv) {
     long duration = setting("DURATION", 0), began_at = time(NULL);
     long runs = setting("RUNS", duration > 0 ? INT32_MAX : 1000);
+    long passed = 0, failed = 0;
 
-    prctl(PR_SET_PDEATHSIG, SIGKILL);
-    while (totals->failed < setting("FAILURES", 10)) {
-        long index = totals->started++;
-        bool is_late = duration > 0 && time(NULL) >= began_at + duration;
-
-        if (index >= runs || is_late)
-            break;
-        seed = setting("FIRST", 1) + index;
-        if (run())
-            totals->passed++;
-        else
-            totals->failed++;
-    }
-    _exit(0);
-}
-
-int main(int argc, char **argv) {
     if (argc != 2)
         fail("usage: sim SERVER.so");
     setvbuf(stdout, NULL, _IOLBF, 0);
-    FOR_EACH_MACHINE (m)
+    FOR_EACH_MACHINE(m)
         server_load(m, argv[1]);
-    totals = mmap(NULL, sizeof *totals, PROT_READ | PROT_WRITE,
-                  MAP_SHARED | MAP_ANONYMOUS, -1, 0);
+    counters = mmap(NULL, COUNTERS_MAX * sizeof *counters,
+                    PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
     if (getenv("STORY") != NULL)
         story_main(getenv("STORY"), setting("HAS_BUG", 0) != 0);
     seed = setting("SEED", 0);
@@ -142,15 +138,20 @@ int main(int argc, char **argv) {
     if (is_tracing)
         return !run();
 
-    for (long i = sysconf(_SC_NPROCESSORS_ONLN); i > 0; i--)
-        if (fork() == 0)
-            work();
-    while (wait(NULL) > 0)
-        continue;
+    for (seed = setting("FIRST", 1); passed + failed < runs; seed++) {
+        bool is_late = duration > 0 && time(NULL) >= began_at + duration;
+
+        if (is_late || failed >= setting("FAILURES", 10))
+            break;
+        if (run())
+            passed++;
+        else
+            failed++;
+    }
     FILE *sorted = popen("sort -k 2", "w");
-    for (struct counter *c = totals->counters; c->name != NULL; c++)
-        fprintf(sorted, "%10ld %s: %s\n", c->total, c->group, c->name);
+    for (struct counter *c = counters; c->name != NULL; c++)
+        fprintf(sorted, "%10ld %s\n", c->total, c->name);
     pclose(sorted);
-    print_line("%ld passed, %ld failed", totals->passed, totals->failed);
-    return totals->failed > 0 || totals->passed == 0;
+    print_line("%ld passed, %ld failed", passed, failed);
+    return failed > 0 || passed == 0;
 }

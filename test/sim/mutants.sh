@@ -1,10 +1,11 @@
 #!/bin/sh
-# Plant each bug of mutants.list in a copy of the server, and see that the
-# simulation catches it, in a story or else in random runs. The server's own
-# assertions are turned off.
+# Plant each bug of mutants.list in a copy of the server. Report which story
+# shows it, and which seed finds it first. The server's own assertions are off.
 #
 # Usage: mutants.sh SIM                 Test all mutants, or those in $ONLY.
 #        mutants.sh --plant NAME FILE   Write one to a file, and describe it.
+#
+# A mutant gets up to RUNS random runs. It must be caught in one way or another.
 set -u
 
 # mutants.list calls this function for each of its entries.
@@ -26,34 +27,32 @@ if [ "$1" = --plant ]; then
     wanted=$2
     file=$3
     cp estoraje.c "$file" || exit 1
+    # shellcheck source=/dev/null
     . test/sim/mutants.list
     echo "mutants.list has no mutant named $wanted." >&2
     exit 1
 fi
 
 # Every rule of the server must have a mutant with its name.
-names=$(sed -n 's/^mutant \([^ ]*\).*/\1/p; s/.* \([A-Z]*\) RULE:.*/\L\1/p' \
-    test/sim/mutants.list estoraje.c | sort -u | grep -Ex "${ONLY:-.*}") ||
+names=$(sed -n 's/^mutant \([^ ]*\).*/\1/p; s/.*RULE "\([^"]*\)".*/\1/p' \
+    test/sim/mutants.list estoraje.c | tr ' ' - | sort -u |
+    grep -Ex "${ONLY:-.*}") ||
     { echo "No mutant matches ONLY=${ONLY-}." >&2 && exit 1; }
 missed=0
+printf '%-21s %-5s %s\n' MUTANT STORY 'RANDOM RUNS'
 for name in $names; do
-    story=$(grep -lx "> without $name" test/stories/*.txt | head -n 1)
-    if [ -n "$story" ] && test/sim/story.sh "$1" print "$story" >/dev/null; then
-        printf '%-18s %s\n' "$name" "$story"
-        continue
-    fi
     directory=build/mutants/$name
-    rm -rf "$directory"
     mkdir -p "$directory"
-    "$0" --plant "$name" "$directory/estoraje.c" >"$directory/output" &&
-        test/sim/build.sh "$directory/estoraje.c" "$directory" -O1 -DNDEBUG &&
-        RUNS=${RUNS:-30000} FAILURES=1 "$1" "$directory/server.so" \
-            >>"$directory/output" 2>&1
+    "$0" --plant "$name" "$directory/estoraje.c" >/dev/null || exit 1
+    test/sim/build.sh "$directory/estoraje.c" "$directory" -O1 -DNDEBUG || exit 1
+    story=$(grep -lx "> without $name" test/stories/*.txt | head -n 1)
+    [ -z "$story" ] || test/sim/story.sh "$1" print "$story" >/dev/null || story=
+    RUNS=${RUNS:-3000} FAILURES=1 "$1" "$directory/server.so" >"$directory/output"
 
     # A crash would show nothing about the simulation's checks.
-    verdict=$(grep '^SEED=' "$directory/output" | grep -v -m 1 crashed) ||
-        missed=$((missed + 1))
-    printf '%-18s %.61s\n' "$name" "${verdict:-NOT CAUGHT}"
+    verdict=$(grep '^SEED=' "$directory/output" | grep -v crashed)
+    [ -n "$story$verdict" ] || missed=$((missed + 1))
+    printf '%-21s %-5.2s %.52s\n' "$name" "${story##*/}" "${verdict:-not found}"
 done
 echo "$(($(echo "$names" | wc -w) - missed)) caught, $missed missed"
 [ "$missed" = 0 ]
