@@ -94,3 +94,25 @@ test-readme: estoraje
 check check-portable:
 	@FLAGS='$(ALWAYS)' test/check.sh $@
 .PHONY: test-readme check check-portable
+
+# ---- Fuzzing. build/fuzz-NAME keeps a target's inputs from run to run.
+
+FUZZ_SECONDS ?= 10
+FUZZ_CC = clang $(ALWAYS) -g $(SANITIZE)
+
+# Older sanitizers crash under address space randomization.
+fuzz: fuzz-http fuzz-peer fuzz-log fuzz-view fuzz-etcd
+fuzz-%: build/fuzzer
+	@mkdir -p build/$@ && TARGET=$* $$(setarch -R echo setarch -R 2>/dev/null) $< \
+	    -max_total_time=$(FUZZ_SECONDS) -timeout=30 -max_len=1024 -len_control=0 \
+	    -print_funcs=0 -artifact_prefix=build/$@- build/$@ 2>build/$@.txt \
+	    && echo "$*: $$(tail -n 1 build/$@.txt)" || { tail -n 80 build/$@.txt; false; }
+
+# Only the server's branches guide the fuzzer. fuzz.h leaves some of its
+# variables unused, so we turn the warnings off for it.
+build/fuzzer: test/fuzz.c test/fuzz.h $(PROGRAM)
+	@CC=clang .ops/need.sh clang sanitizer/asan_interface.h:libclang-rt-dev
+	@$(ANNOUNCE) && $(FUZZ_CC) -fsanitize=fuzzer-no-link -w -DIS_SERVER -include test/fuzz.h \
+	    -fno-zero-initialized-in-bss -c -o $@-server.o estoraje.c
+	@$(FUZZ_CC) -c -o $@.o $< && $(FUZZ_CC) -fsanitize=fuzzer -o $@ $@.o $@-server.o
+.PHONY: fuzz

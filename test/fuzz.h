@@ -1,0 +1,83 @@
+/*
+ * fuzz.h - What the server sees instead of the system while it is fuzzed.
+ *
+ * The compiler reads this file before estoraje.c. fuzz.c has the functions, and
+ * uses no name from estoraje.c but main().
+ */
+#define _XOPEN_SOURCE     700
+#define _FILE_OFFSET_BITS 64
+
+#include <fcntl.h>
+#include <netdb.h>
+#include <poll.h>
+#include <pthread.h>
+#include <signal.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <sys/socket.h>
+#include <sys/stat.h>
+#include <sys/statvfs.h>
+#include <time.h>
+#include <unistd.h>
+
+/* With two partitions, a node starts quickly, and half of all keys belong in
+ * the log that we fuzz. ring_place() is declared again for that number. */
+#define ring_place ring_place_unused
+#include "../ring.h"
+#undef ring_place
+#undef PARTITIONS
+#define PARTITIONS 2
+void ring_place(const char *const names[NODES_MAX],
+                node_set owners[PARTITIONS]);
+
+int server_main(int argc, char **argv);
+_Noreturn void fake_exit(int code);
+void *fake_keep(void *memory);
+void fake_free(void *memory);
+int fake_open(const char *name, int flags, ...);
+int fake_access(const char *name);
+int fake_rename(const char *name, const char *new_name);
+int fake_statvfs(struct statvfs *info);
+int fake_clock(struct timespec *time);
+int fake_thread(void *(*run)(void *), void *argument);
+int fake_pipe(int ends[2]);
+int fake_resolve(const char *port, struct addrinfo **result);
+int fake_socket(void);
+int fake_listen(int fd);
+int fake_accept(int fd);
+int fake_connect(int fd);
+ssize_t fake_read(int fd, void *to, size_t len);
+int fake_poll(struct pollfd *fds, nfds_t count, int timeout_ms);
+
+#ifdef IS_SERVER
+#define main                              server_main
+#define exit(code)                        fake_exit(code)
+#define _exit(code)                       fake_exit(code)
+#define malloc(bytes)                     fake_keep(malloc(bytes))
+#define calloc(count, bytes)              fake_keep(calloc(count, bytes))
+#define free(memory)                      fake_free(memory)
+#define open(...)                         fake_open(__VA_ARGS__)
+#define access(name, mode)                fake_access(name)
+#define rename(name, new_name)            fake_rename(name, new_name)
+#define unlink(name)                      fake_rename(name, "")
+#define statvfs(name, info)               fake_statvfs(info)
+#define clock_gettime(clock, time)        fake_clock(time)
+#define pthread_create(id, how, run, arg) fake_thread(run, arg)
+#define pipe(ends)                        fake_pipe(ends)
+#define getaddrinfo(host, port, how, out) fake_resolve(port, out)
+#define socket(...)                       fake_socket()
+#define listen(fd, backlog)               fake_listen(fd)
+#define accept(fd, ...)                   fake_accept(fd)
+#define connect(fd, ...)                  fake_connect(fd)
+#define read(...)                         fake_read(__VA_ARGS__)
+#define poll(...)                         fake_poll(__VA_ARGS__)
+#define mkdir(...)                        0
+#define chdir(...)                        0
+#define sigaction(...)                    0
+#define pthread_detach(...)               0
+#define freeaddrinfo(...)                 0
+#define bind(...)                         0
+
+/* The server's variables go into a section that we reset for each start. */
+#pragma clang section data = "server"
+#endif
