@@ -189,13 +189,6 @@ TEST_CASE(storm_of_retries_ends_with_its_cause) {
 
 /* ---- Small values */
 
-/* Run wrk, and expect no error. */
-static void wrk(const struct node *node, const char *flags, const char *key) {
-    MUST("wrk -t1 --timeout 10 %s http://127.0.0.1:%d%s >wrk.log", flags,
-         node->port, key);
-    MUST("grep -q Requests/sec wrk.log && ! grep -Eq 'Non-2xx|errors' wrk.log");
-}
-
 /* There are always more values for a than its links take at once. */
 TEST_CASE(crowd_of_readers_does_not_starve_writes) {
     enum { CLIENTS = 800 };
@@ -204,8 +197,15 @@ TEST_CASE(crowd_of_readers_does_not_starve_writes) {
     plain_cluster_add("abcd");
     char *key = key_placed("", "a");
     put(a, key, repeated('v', 65536));
-    load_start("abcd", MOVING);
-    wrk(a, text("-c%d -d4", CLIENTS), key);
+    load_start("abcd", FLOODED);
+    pid_t wrk = process_start("exec wrk -t1 -c%d -d60 --timeout 10"
+                              " http://127.0.0.1:%d%s >wrk.log",
+                              CLIENTS, a->port, key);
+    sleep_ms(2 * MOMENT_MS);
+    load_progress();
+    kill(wrk, SIGINT);
+    assert_int_equal(process_wait(wrk), 0);
+    MUST("grep -q Requests/sec wrk.log && ! grep -Eq 'Non-2xx|errors' wrk.log");
     flood_finish(CLIENTS);
 }
 
