@@ -10,7 +10,7 @@
 #define PAGE_BYTES 64 /* Pages are tiny, so that records span several. */
 
 /* Where things are in a log's title, and in the first line of a record. */
-enum { FORMAT_AT = 9, SYNCED_AT = 31, TITLE_BYTES = 57 };
+enum { SYNCED_AT = 31, TITLE_BYTES = 57 };
 enum { VERSION_TO_DASH = 16, DASH_TO_KEY = 27 };
 
 struct contents {
@@ -181,7 +181,8 @@ int sim_fsync(int fd) {
     struct file *file = descriptor_get(fd)->file;
     int64_t ready_at = MAX(disk->hung_until, now);
 
-    if (now < disk->copy_hung_until && file != NULL &&
+    bool is_worker = this_fiber != this_machine->process.event_loop;
+    if (is_worker && now < disk->copy_hung_until &&
         file == entry_named(disk, "compacting")->cached)
         ready_at = MAX(ready_at, disk->copy_hung_until);
     sleep_for(ready_at - now + random_time(settings.sync_delay / 2));
@@ -253,10 +254,9 @@ bool disk_damage_log(struct disk *disk, bool deletes) {
     size_t synced = strtoul(log->durable.bytes + SYNCED_AT, NULL, 16);
     size_t end = MIN(synced, MIN(log->cached.size, log->durable.size));
     int offset = random_below((int)end);
-    if (offset == FORMAT_AT) /* The log would pass for another version's. */
-        return false;
-    log->cached.bytes[offset] ^= 4;
-    log->durable.bytes[offset] ^= 4;
+    char bit = (char)(1 << random_below(7));
+    log->cached.bytes[offset] ^= bit;
+    log->durable.bytes[offset] ^= bit;
     disk->is_corrupt = true;
     return true;
 }

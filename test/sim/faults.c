@@ -116,8 +116,13 @@ static void set_clock(struct fault f) {
 
 /* Set all clocks forward. Tombstones can then go while other faults last. */
 static void leap(struct fault f) {
+    static int64_t next_at; /* The nodes need a second to trust each other. */
+
     (void)f;
-    leaped_time += PICK(30, 290, 400, 400, 400) * SECOND;
+    if (now < next_at)
+        return;
+    leaped_time += PICK(30, 290, 400, 400, 400, 400) * SECOND;
+    next_at = now + 3 * SECOND;
 }
 
 /* ---- Disks. */
@@ -127,7 +132,7 @@ static void hang_disk(struct fault f) {
 }
 
 static void slow_compaction(struct fault f) {
-    f.m->disk.copy_hung_until = f.until;
+    f.m->disk.copy_hung_until = one_in(4) ? f.until : settings.faults_until;
 }
 
 /* The server's reserve is 64 MiB, and it uses half of that for late stores. */
@@ -191,26 +196,48 @@ static void *removal_main(void *name) {
     return NULL;
 }
 
-/* Remove any node, and most often the one that has joined last. */
+/* Remove the node at an index of the view. A node that runs cannot be removed
+ * while another is down, so we may crash it first. */
+static void remove_at(int index, bool crashes) {
+    intptr_t name = etcd_view.names[index];
+    struct machine *m = etcd_view.machines[index];
+
+    if (crashes && m->state == RUNNING) {
+        crash((struct fault){m, NULL, now + 2 * SECOND});
+        sleep_for(1200 * MS);
+    }
+    fiber_spawn(OUTSIDE, removal_main, (void *)name);
+    let_others_finish();
+}
+
 static void remove_node(struct fault f) {
     int count = (int)strlen(etcd_view.names), staying_count = 0;
-    int index = one_in(2) ? random_below(count) : count - 1;
+    int index = random_below(count);
 
-    if (count == 0)
-        return;
+    (void)f;
     for (int i = 0; i < count; i++)
         if (i != index && !operator_is_removing(etcd_view.names[i]))
             staying_count++;
-    if (staying_count < 3 && (is_calm() || !one_in(4)))
-        return;
+    if (staying_count >= (is_calm() || !one_in(4) ? 3 : 1))
+        remove_at(index, !is_calm() && one_in(3));
+}
 
-    /* A node that runs cannot be removed while another is down. */
-    f.m = etcd_view.machines[index];
-    if (!is_calm() && f.m->state == RUNNING && one_in(2))
-        crash(f);
-    fiber_spawn(OUTSIDE, removal_main,
-                (void *)(intptr_t)etcd_view.names[index]);
-    let_others_finish();
+/* Take a node down, let partitions move away while the clocks leap, and then let
+ * them move back. Single faults would rarely come in this order. */
+static void detour(struct fault f) {
+    int64_t step = (settings.faults_until - now) / 8;
+    size_t slot = strlen(etcd_view.names);
+
+    sleep_for(step);
+    if (f.m->state != RUNNING)
+        return;
+    crash((struct fault){f.m, NULL, now + 7 * step});
+    add_node(f);
+    sleep_for(4 * step);
+    leap(f);
+    sleep_for(step);
+    if (strlen(etcd_view.names) > slot)
+        remove_at((int)slot, true);
 }
 
 /* ---- Choosing faults. */
@@ -235,7 +262,7 @@ static const struct kind {
     KIND(fill_disk, false),    KIND(corrupt_log, false),
     KIND(delete_log, false),   KIND(replace_disk, false),
     KIND(replace_node, false), KIND(add_node, false),
-    KIND(remove_node, false),
+    KIND(remove_node, false),  KIND(detour, true),
 };
 
 static struct fiber
@@ -279,21 +306,31 @@ static void inject(const struct kind *kind) {
     kind->inject(f);
 }
 
+/* The rarest bugs need several particular faults in a row, and no others in
+ * between. So half of the runs begin with one of these mixes. */
+static const char *const mixes[] = {
+    "leap clog_link",
+    "leap slow_compaction",
+    "detour",
+    "add_node remove_node split isolate cut_power",
+    "add_node remove_node cut_link cut_from_etcd",
+    "cut_all_power hang_disk delay",
+    "reset delay cut_one_way freeze",
+};
+
 /* Inject faults until their time is over. Then end those that have no end. */
 void faults_run(void) {
-    const struct kind *chosen[12];
-    int kind_count = 2 + random_below(COUNT(chosen) - 1);
+    const char *mix = one_in(2) ? mixes[random_below(COUNT(mixes))] : "";
+    const struct kind *chosen[COUNT(kinds)];
     int64_t interval = PICK(1, 2, 4) * SECOND;
+    int kind_count = 0;
 
-    /* Faults that move data or let time pass make the others interesting. */
-    for (int i = 0; i < kind_count; i++) {
-        void (*favorites[])(struct fault) = {leap, add_node, remove_node};
-        bool is_favorite = i < COUNT(favorites) && one_in(2);
-
-        do
-            chosen[i] = &kinds[random_below(COUNT(kinds))];
-        while (is_favorite && chosen[i]->inject != favorites[i]);
-    }
+    for (int i = 0; i < COUNT(kinds); i++)
+        if (strstr(mix, kinds[i].name) != NULL)
+            chosen[kind_count++] = &kinds[i];
+    for (int i = mix[0] != '\0' ? random_below(2) : 2 + random_below(10); i > 0;
+         i--)
+        chosen[kind_count++] = &kinds[random_below(COUNT(kinds))];
     for (;;) {
         int64_t pause = random_time(interval);
 

@@ -40,7 +40,7 @@ static void choose_settings(bool is_calm) {
 
 /* This fiber directs a run. A check that fails ends the process. */
 static void *direct(void *unused) {
-    bool is_calm = one_in(3);
+    bool is_calm = one_in(4);
 
     choose_settings(is_calm);
     operator_start_cluster((int)PICK(is_calm ? 3 : 2, 3, 3, 3, 3, 4, 4, 5));
@@ -58,8 +58,11 @@ static void *direct(void *unused) {
     clients_await();
     history_check();
 
+    /* A request whose client has given up may still be on its way. */
+    sleep_for(settings.faults_until + 6 * SECOND - now);
+
     /* A restart shows what the logs really hold, and finds any corruption. */
-    bool restarts_all = one_in(3);
+    bool restarts_all = one_in(2);
     FOR_EACH_MACHINE(m)
         if (restarts_all || m->disk.is_corrupt)
             process_kill(m, false);
