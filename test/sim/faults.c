@@ -222,8 +222,8 @@ static void remove_node(struct fault f) {
         remove_at(index, !is_calm() && one_in(3));
 }
 
-/* Take a node down, let partitions move away while the clocks leap, and then let
- * them move back. Single faults would rarely come in this order. */
+/* Take a node down, let partitions move away while the clocks leap, and then
+ * let them move back. Single faults would rarely come in this order. */
 static void detour(struct fault f) {
     int64_t step = (settings.faults_until - now) / 8;
     size_t slot = strlen(etcd_view.names);
