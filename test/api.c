@@ -171,6 +171,7 @@ TEST_CASE(forms_encodings_conditions_and_web_pages_cannot_write) {
     STEPS({"PUT /key", "", 200, "1"},
           {"PUT /key", TYPE("Multipart/Form-Data; boundary=b"), 415, "2"},
           {"POST /key", gzip, 415, "2"},
+          {"PUT /key", "Content-Range: bytes 1-1/2\r\n", 400, "2"},
           {"PUT /key", IF_MATCH(ETAG), 501, "2"},
           {"POST /key", "if-none-match: *\r\n", 501, "2"},
           {"DELETE /key", IF_MATCH("*"), 501},
@@ -227,6 +228,14 @@ TEST_CASE(listing_matches_a_decoded_prefix) {
           {"GET /?list&prefix=_health", "", 200, ""},
           {"GET /?list&prefix=%z", "", 400},
           {"GET /?list&prefx=my", "", 400});
+}
+
+/* In a URL, these two keys would stand for directories. */
+TEST_CASE(listing_escapes_keys_of_dots) {
+    STEPS({"PUT /%2E", "", 200, "1"},
+          {"GET /?list", "", 200, "%2E\n"},
+          {"PUT /%2E%2E", "", 200, "2"},
+          {"GET /?list&prefix=..", "", 200, "%2E%2E\n"});
 }
 
 TEST_CASE(standalone_node_explains_its_api_and_cannot_be_removed) {

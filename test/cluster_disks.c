@@ -159,8 +159,15 @@ TEST_CASE(corrupt_or_missing_log_is_refilled) {
     cluster_add("c");
     assert_true(node_stores(c, "precious"));
 
+    /* One flipped bit makes the title look like that of another version. */
     node_kill(c);
-    MUST("rm %s.log", log);
+    MUST("rm %s.corrupt && sed -i '1s/^estoraje 4/estoraje 5/' %s.log", log,
+         log);
+    node_spawn(c);
+    expect_exit(c, 1, "corrupt");
+
+    /* Without the file that was set aside, the log is simply missing. */
+    MUST("test ! -e %s.log && rm %s.corrupt", log, log);
     cluster_add("c");
     assert_true(node_stores(c, "precious"));
     load_finish();

@@ -78,6 +78,24 @@ TEST_CASE(node_that_has_lost_a_log_waits_for_etcd) {
     load_finish();
 }
 
+/* An etcd that has exceeded its quota serves reads, but refuses writes. */
+TEST_CASE(etcd_that_refuses_writes_is_logged_once) {
+    cluster_create();
+    assert_int_equal(http_status(etcd.port, "POST /v3/maintenance/alarm",
+                                 "{\"action\":\"ACTIVATE\",\"memberID\":1,"
+                                 "\"alarm\":\"NOSPACE\"}"),
+                     200);
+    node_spawn(a);
+    WAIT_UNTIL(node_logged(a, "cannot use etcd") > 0);
+    cluster_pass_time(30);
+    assert_int_equal(node_logged(a, "etcd is back"), 0);
+
+    etcdctl("alarm disarm");
+    cluster_add("b");
+    assert_int_equal(node_logged(a, "cannot use etcd"), 1);
+    WAIT_UNTIL(node_logged(a, "etcd is back") == 1);
+}
+
 /* ---- etcd goes back in time */
 
 static void etcd_empty(void) {
@@ -129,6 +147,45 @@ TEST_CASE(restored_etcd_gets_the_newest_view_back) {
     etcd_start();
     node_restart(c);
     follow_advice_and_finish();
+}
+
+/* Node c misses two epochs and loses its logs, and etcd is restored to the view
+ * that c knows. If c noted its loss in that view, b would never learn of the
+ * loss, and c would vote with empty logs. */
+TEST_CASE(node_without_logs_stays_out_of_a_restored_etcd) {
+    enum { QUIET_MS = 1000 }; /* A restarted node waits so long for peers. */
+
+    cluster_start("abc");
+    cluster_kill("ac");
+    MUST("rm c/*.log");
+
+    /* Each change of address begins an epoch. */
+    const int ports[] = {port_reserve(), b->port};
+    for (size_t i = 0; i < COUNT(ports); i++) {
+        node_kill(b);
+        b->port = ports[i];
+        node_spawn(b);
+        WAIT_UNTIL(status_has(b, text("127.0.0.1:%d", b->port)));
+    }
+    char *epoch = strtok(json_get(b, "/_cluster_status"), ",");
+    etcdctl("put estoraje/view <c/view");
+    char *restored = etcdctl(GET_VIEW);
+
+    /* Node c hears from etcd first, and then from b. */
+    cluster_signal("b", SIGSTOP);
+    int64_t started_at = now_ms();
+    node_spawn(c);
+    await_etcd(c, true);
+    cluster_signal("b", SIGCONT);
+    WAIT_UNTIL(status_has(c, epoch));
+    bool is_in_time = now_ms() - started_at < QUIET_MS;
+
+    await_etcd(c, false);
+    bool has_proposed = strcmp(etcdctl(GET_VIEW), restored) != 0;
+    if (has_proposed && !is_in_time)
+        test_skip("the machine is too busy for nodes to meet within a second");
+    assert_false(has_proposed);
+    MUST("test ! -e c/00.log");
 }
 
 /* A new node that finds etcd empty leaves such a view there. */

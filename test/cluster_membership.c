@@ -122,7 +122,16 @@ TEST_CASE(node_serves_keys_of_which_it_is_no_replica) {
     expect_read(d, key, NULL);
 }
 
-/* Node a allows few descriptors. When b restarts, it needs new links to a. */
+/* Return whether a node reaches six nodes, and no partition is moving. */
+static bool reaches_six_nodes(const struct node *node) {
+    char *status = json_get(node, "/_cluster_status");
+
+    return occurrences(status, "\"reachable\":true") == 6 &&
+           strstr(status, "\"moving\":false") != NULL;
+}
+
+/* Node a allows few descriptors. When b and c restart, they need new links to
+ * a. So do the nodes that join, which a did not know when the clients came. */
 TEST_CASE(idle_clients_do_not_keep_other_nodes_out) {
     FILE *idlers[600];
 
@@ -141,6 +150,11 @@ TEST_CASE(idle_clients_do_not_keep_other_nodes_out) {
     node_start(b);
     load_start("b", SEAMLESS);
     load_stop();
+
+    /* We cannot ask a, which has no room for another client. */
+    cluster_spawn("cdef");
+    for (const char *name = "bcdef"; *name != '\0'; name++)
+        WAIT_UNTIL((sleep_ms(20), reaches_six_nodes(node_named(*name))));
     for (size_t i = 0; i < COUNT(idlers); i++)
         fclose(idlers[i]);
 }

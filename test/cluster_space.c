@@ -191,3 +191,60 @@ TEST_CASE(full_newcomer_holds_up_the_move_until_it_has_room) {
     batch_await(d, keys);
     load_finish();
 }
+
+/* Unlike a disk from node_limit_disk(), this one keeps its files at a start. */
+static void disk_report_full(const struct node *node) {
+    node_fault(node, "full-disk", true);
+    WAIT_UNTIL(node_metric(node, "disk_full") == 1);
+}
+
+/* After its restart, c no longer knows who holds its tombstone. It finds a
+ * newer value that it cannot store, and must not fetch that in every walk. */
+TEST_CASE(full_node_with_an_old_tombstone_stays_idle) {
+    cluster_start("abc");
+    put(a, "/deleted", NULL);
+    WAIT_UNTIL(node_stores(c, "deleted"));
+    disk_report_full(c);
+    put(a, "/deleted", repeated('v', 2 * MIB));
+    node_restart(c);
+    cluster_settle();
+    WAIT_UNTIL(stays_idle("abc") && stays_idle("abc"));
+}
+
+/* Only a has the new value, and is slow to send it. The read must wait for a,
+ * because b and the full node c cannot make a quorum of holders. */
+TEST_CASE(read_waits_for_a_slow_holder_if_another_replica_is_full) {
+    cluster_start("abc");
+    disk_report_full(c);
+    put(a, "/key", "old");
+    node_fault(b, "no-space", true);
+    http_expect(a->port, "PUT /key", "", "new", 504);
+
+    /* While c is frozen, the read has to hear from a, and finds that value. */
+    cluster_signal("c", SIGSTOP);
+    node_fault(a, "hanging-read", true);
+    node_fault(b, "no-space", false);
+    FILE *reader = http_start(b->port, "GET /key", "", NULL);
+    WAIT_UNTIL(access("a.hanging-read.met", F_OK) == 0 ||
+               http_has_input(reader, 0));
+    cluster_signal("c", SIGCONT);
+    http_has_input(reader, MOMENT_MS);
+    node_fault(a, "hanging-read", false);
+    assert_int_equal(request_end(reader).status, 200);
+}
+
+/* The key is on a and d, and moves to a, b and c. A read needs a majority of
+ * those three as well, so a full node has to take the value. */
+TEST_CASE(key_is_readable_while_it_moves_to_two_full_nodes) {
+    cluster_start("abcd");
+    char *key = key_placed("acd", "b");
+    disk_report_full(b);
+    disk_report_full(c);
+    put(a, key, "value");
+    assert_int_equal(remove_node(a, "d"), 200);
+    expect_read(a, key, "value");
+
+    node_fault(b, "full-disk", false);
+    node_fault(c, "full-disk", false);
+    assert_int_equal(node_wait(d), 0);
+}

@@ -14,6 +14,7 @@
  *                      that the process has written, to whichever file
  *     slow-read        a read takes 10 ms, or goes at 20 MB/s if that is slower
  *     no-space         a write fails with ENOSPC, although the disk has space
+ *     full-disk        the disk reports 48 MiB of free space, but takes writes
  *     fast-clock       both clocks run 60 times as fast, and stay ahead later
  *     future-clock     the time of day is an hour later
  *     past-clock       the time of day is two minutes earlier
@@ -41,12 +42,14 @@
 #include <stdlib.h>
 #include <sys/param.h>
 #include <sys/stat.h>
+#include <sys/statvfs.h>
 #include <time.h>
 #include <unistd.h>
 
 #define SLOW_SECONDS 3
 #define BYTES_PER_US 20
 #define SLOW_READ_US 10000
+#define FREE_BYTES   (48 << 20)
 #define CLOCK_SPEED  60
 #define HOUR_SECONDS 3600
 #define PAST_SECONDS 120
@@ -146,7 +149,15 @@ static void trace_add(const char *letter) {
     fclose(trace);
 }
 
-/* A program that asks for 64-bit offsets calls these three by these names. */
+/* A program that asks for 64-bit offsets calls these four by these names. */
+int statvfs64(const char *path, struct statvfs64 *info) {
+    int result = REAL(statvfs64)(path, info);
+
+    if (result == 0 && is_on("full-disk"))
+        info->f_bavail = FREE_BYTES / info->f_frsize;
+    return result;
+}
+
 int posix_fadvise64(int fd, off64_t offset, off64_t len, int advice) {
     if (advice == POSIX_FADV_WILLNEED)
         trace_add("a");

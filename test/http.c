@@ -258,6 +258,14 @@ TEST_CASE(requests_mean_the_same_in_one_piece_or_many) {
     }
 }
 
+TEST_CASE(empty_line_after_a_body_is_no_request) {
+    const char *request = PUT LENGTH("1") "\r\n1\r\n";
+    FILE *connection = requests_send(node_run("")->port, request, MIB);
+
+    shutdown(fileno(connection), SHUT_WR);
+    expect_responses(connection, request, "200");
+}
+
 /* Send a text, and expect a response head that contains `part`. Return it. */
 static struct response expect_head(FILE *connection, const char *sent,
                                    const char *part) {

@@ -155,6 +155,11 @@ TEST_CASE(reserve_is_kept_for_deletes_and_compaction) {
     http_expect(node->port, "PUT /key", "", "2", 507);
     http_expect_many(node->port, "PUT /empty", "", 100, 507);
     http_expect_body(node->port, "/key", "1");
+
+    /* Tombstones for absent keys would use up the reserve, and free nothing. */
+    size_t log_bytes = (size_t)node_metric(node, "log_bytes");
+    http_expect_many(node->port, "DELETE /absent", NULL, 100, 200);
+    assert_int_equal((size_t)node_metric(node, "log_bytes"), log_bytes);
     http_expect(node->port, "DELETE /large", "", NULL, 200);
 
     WAIT_UNTIL(directory_bytes() < 40 * MIB);
