@@ -160,10 +160,9 @@ TEST_CASE(node_without_logs_stays_out_of_a_restored_etcd) {
     MUST("rm c/*.log");
 
     /* Each change of address begins an epoch. */
-    const int ports[] = {port_reserve(), b->port};
-    for (size_t i = 0; i < COUNT(ports); i++) {
+    for (int i = 0; i < 2; i++) {
         node_kill(b);
-        b->port = ports[i];
+        b->port = port_reserve();
         node_spawn(b);
         WAIT_UNTIL(status_has(b, text("127.0.0.1:%d", b->port)));
     }

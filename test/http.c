@@ -198,6 +198,7 @@ static const struct {
     const char *responses;
 } conversations[] = {
     /* Bodies */
+    {PUT LENGTH("1") "\r\n1\r\n", "200"}, /* An empty line is no request. */
     {PUT LENGTH("5") "\r\nab\r\n\r" GET "\r\n", "200, 200 ab\r\n\r"},
     {PUT LENGTH("19") "\r\nGET /a HTTP/1.0\r\n\r\n", "200"},
     {PUT "content-LENGTH:1\r\n\r\n1" GET "\r\n", "200, 200 1"},
@@ -256,14 +257,6 @@ TEST_CASE(requests_mean_the_same_in_one_piece_or_many) {
         http_expect(port, "GET /key", "", NULL, is_stored ? 200 : 404);
         http_expect(port, "DELETE /key", "", NULL, 200);
     }
-}
-
-TEST_CASE(empty_line_after_a_body_is_no_request) {
-    const char *request = PUT LENGTH("1") "\r\n1\r\n";
-    FILE *connection = requests_send(node_run("")->port, request, MIB);
-
-    shutdown(fileno(connection), SHUT_WR);
-    expect_responses(connection, request, "200");
 }
 
 /* Send a text, and expect a response head that contains `part`. Return it. */
