@@ -187,6 +187,42 @@ TEST_CASE(node_without_logs_stays_out_of_a_restored_etcd) {
     MUST("test ! -e c/00.log");
 }
 
+/* As above, but b is down while c notes its loss, which begins a second
+ * history. The key is on a and c, so b and an empty c must not call it
+ * absent. */
+TEST_CASE(node_exits_rather_than_vote_in_a_history_without_its_loss) {
+    cluster_start("abc");
+    node_kill(b);
+    put(a, "/key", "value");
+    cluster_kill("ac");
+    MUST("rm c/*.log");
+    for (int i = 0; i < 2; i++) {
+        b->port = port_reserve();
+        node_spawn(b);
+        WAIT_UNTIL(status_has(b, text("127.0.0.1:%d", b->port)));
+        node_kill(b);
+    }
+    etcdctl("put estoraje/view <c/view");
+
+    node_spawn(c);
+    WAIT_UNTIL(access("c/31.log", F_OK) == 0);
+    node_spawn(b);
+    expect_exit(c, 1, "empty directory");
+    assert_false(is_ready(b));
+}
+
+/* Without its view, a member looks like a standalone node, which accept-loss
+ * lets go on with an empty log. It must not get its vote back that way. */
+TEST_CASE(member_without_view_cannot_accept_a_loss_on_its_own) {
+    cluster_start("abc");
+    put(c, "/key", "value");
+    WAIT_UNTIL(node_stores(c, "value"));
+    node_kill(c);
+    MUST("rm c/view $(grep -L value c/*.log) && touch c/accept-loss");
+    node_spawn(c);
+    expect_exit(c, 1, "empty directory");
+}
+
 /* A new node that finds etcd empty leaves such a view there. */
 TEST_CASE(view_of_another_cluster_is_left_alone) {
     cluster_start("abc");

@@ -182,10 +182,50 @@ TEST_CASE(too_many_clients_do_no_harm) {
     for (size_t i = 0; i < COUNT(clients); i++)
         clients[i] = http_start(node->port, text("PUT /%zu", i), "", "1");
     assert_int_equal(http_receive(clients[0], false).status, 200);
+    WAIT_UNTIL(http_status(node->port, "GET /_health", NULL) == 200);
     http_send(early, "DELETE /key", "", NULL, 0);
     WAIT_UNTIL(shell("[ $(cat a/*.log | wc -c) -lt %zu ]", MIB) == 0);
 
     for (size_t i = 0; i < COUNT(clients); i++)
         fclose(clients[i]);
     WAIT_UNTIL(http_status(node->port, "GET /0", NULL) == 200);
+}
+
+/* Three chunks make a buffer large, although their sum is not. If so many
+ * uploads held that memory while they waited for more, none would ever end. */
+TEST_CASE(chunked_uploads_do_not_wait_for_each_other_forever) {
+    struct node *node = node_run("");
+    char *chunk = text("8000\r\n%s\r\n", repeated('v', 0x8000));
+    FILE *uploads[800];
+
+    for (size_t i = 0; i < COUNT(uploads); i++)
+        uploads[i] = http_start(node->port, "PUT /key", CHUNKED, NULL);
+    for (int round = 0; round < 4; round++) {
+        for (size_t i = 0; i < COUNT(uploads); i++)
+            http_print(uploads[i], chunk);
+        http_expect(node->port, "GET /_health", "", NULL, 200);
+    }
+    for (size_t i = 0; i < COUNT(uploads); i++)
+        fclose(uploads[i]);
+    assert_int_equal(upload(node->port, "PUT /large", MIB), 200);
+}
+
+/* A listing that finds no key sends nothing, and so cannot learn that its
+ * client has gone. A read that hangs stands in for a listing that takes
+ * long. */
+TEST_CASE(silent_listing_ends_if_its_client_may_have_gone) {
+    struct node *node = node_run("");
+
+    http_expect(node->port, "PUT /key", "", "value", 200);
+    node_fault(node, "hanging-read", true);
+    kill(node->pid, SIGSTOP);
+    FILE *listing = http_start(node->port, "GET /?list&prefix=none", "", NULL);
+    shutdown(fileno(listing), SHUT_WR);
+    http_start(node->port, "GET /key", "", NULL);
+    kill(node->pid, SIGCONT);
+
+    WAIT_UNTIL(access("a.hanging-read.met", F_OK) == 0);
+    sleep_ms(3500);
+    node_fault(node, "hanging-read", false);
+    assert_int_not_equal(http_receive(listing, false).status, 200);
 }
