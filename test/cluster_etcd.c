@@ -149,6 +149,53 @@ TEST_CASE(restored_etcd_gets_the_newest_view_back) {
     follow_advice_and_finish();
 }
 
+/* Start a node that is not running on a new port, and wait for etcd to know. */
+static void node_move(struct node *node) {
+    node->port = port_reserve();
+    node_spawn(node);
+    WAIT_UNTIL(status_has(node, text("127.0.0.1:%d", node->port)));
+}
+
+/* Only b itself can tell c where it is now. */
+TEST_CASE(node_learns_a_new_address_without_etcd) {
+    cluster_start("abc");
+    cluster_kill("bc");
+    node_move(b);
+    etcd_kill();
+    node_kill(a);
+    node_start(c);
+    put(c, "/key", "value");
+}
+
+/* Let b begin two epochs on its own, by losing a log twice. It moves as well. */
+static void b_begins_two_epochs(void) {
+    for (int i = 0; i < 2; i++) {
+        if (b->pid != 0)
+            node_kill(b);
+        MUST("rm b/00.log");
+        node_move(b);
+    }
+}
+
+/* Node c misses a join, and etcd is restored to the view that c knows. However
+ * often c now moves, its view must not come to outrank that of the others. */
+TEST_CASE(moving_on_a_restored_etcd_does_not_undo_a_join) {
+    cluster_start("abc");
+    node_kill(c);
+    node_start(d);
+    WAIT_UNTIL(status_has(d, "\"moving\":false"));
+    cluster_kill("abd");
+    etcdctl("put estoraje/view <c/view");
+    for (int i = 0; i < 3; i++) {
+        node_move(c);
+        node_kill(c);
+    }
+
+    cluster_spawn("acd");
+    WAIT_UNTIL(node_logged(d, ADVICE) > 0);
+    WAIT_UNTIL(status_has(c, "\"name\":\"d\""));
+}
+
 /* Node c misses two epochs and loses its logs, and etcd is restored to the view
  * that c knows. If c noted its loss in that view, b would never learn of the
  * loss, and c would vote with empty logs. */
@@ -158,14 +205,7 @@ TEST_CASE(node_without_logs_stays_out_of_a_restored_etcd) {
     cluster_start("abc");
     cluster_kill("ac");
     MUST("rm c/*.log");
-
-    /* Each change of address begins an epoch. */
-    for (int i = 0; i < 2; i++) {
-        node_kill(b);
-        b->port = port_reserve();
-        node_spawn(b);
-        WAIT_UNTIL(status_has(b, text("127.0.0.1:%d", b->port)));
-    }
+    b_begins_two_epochs();
     char *epoch = strtok(json_get(b, "/_cluster_status"), ",");
     etcdctl("put estoraje/view <c/view");
     char *restored = etcdctl(GET_VIEW);
@@ -196,12 +236,8 @@ TEST_CASE(node_exits_rather_than_vote_in_a_history_without_its_loss) {
     put(a, "/key", "value");
     cluster_kill("ac");
     MUST("rm c/*.log");
-    for (int i = 0; i < 2; i++) {
-        b->port = port_reserve();
-        node_spawn(b);
-        WAIT_UNTIL(status_has(b, text("127.0.0.1:%d", b->port)));
-        node_kill(b);
-    }
+    b_begins_two_epochs();
+    node_kill(b);
     etcdctl("put estoraje/view <c/view");
 
     node_spawn(c);

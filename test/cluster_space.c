@@ -198,6 +198,21 @@ static void disk_report_full(const struct node *node) {
     WAIT_UNTIL(node_metric(node, "disk_full") == 1);
 }
 
+/* Node c never gets these values, but is sent their tombstones. If those took
+ * the last of its space, it could never compact a log again. */
+TEST_CASE(full_node_keeps_room_for_a_compaction) {
+    char *key = repeated('k', 1000);
+
+    cluster_create();
+    node_limit_disk(c, DISK_MIB);
+    cluster_add("abc");
+    MUST("fallocate -l %dM '%s/other'", DISK_MIB - 5, node_directory(c));
+    WAIT_UNTIL(node_metric(c, "disk_full") == 1);
+    http_expect_many(a->port, text("PUT /%s", key), "", 3000, 200);
+    http_expect_many(a->port, text("DELETE /%s", key), NULL, 3000, 200);
+    assert_in_range(node_metric(c, "log_bytes"), 0, 2 * MIB);
+}
+
 /* After its restart, c no longer knows who holds its tombstone. It finds a
  * newer value that it cannot store, and must not fetch that in every walk. */
 TEST_CASE(full_node_with_an_old_tombstone_stays_idle) {
