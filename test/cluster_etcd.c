@@ -167,7 +167,8 @@ TEST_CASE(node_learns_a_new_address_without_etcd) {
     put(c, "/key", "value");
 }
 
-/* Let b begin two epochs on its own, by losing a log twice. It moves as well. */
+/* Let b begin two epochs on its own, by losing a log twice. It moves as
+ * well. */
 static void b_begins_two_epochs(void) {
     for (int i = 0; i < 2; i++) {
         if (b->pid != 0)
