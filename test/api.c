@@ -34,7 +34,7 @@ static const char *with_tag(const char *string, const char *tag) {
 
 /* Make the requests to a new node. The last step has no `line`. */
 static void steps_run(const struct step *steps) {
-    int port = node_run("")->port;
+    struct node *node = node_run("");
     const char *tag = "";
 
     for (const struct step *step = steps; step->line != NULL; step++) {
@@ -44,12 +44,12 @@ static void steps_run(const struct step *steps) {
         int status = step->status;
 
         if (status == REFUSED) {
-            status = http(port, step->line, headers, body).status;
+            status = http(node, step->line, headers, body).status;
             EXPECT(status >= 400 && status != 404, "%.99s got %d", step->line,
                    status);
         }
         struct response response =
-            http_expect(port, step->line, headers, body, status);
+            http_expect(node, step->line, headers, body, status);
         if (is_write && status == 200)
             tag = strtok(response_header(response, "ETag"), "\"");
         EXPECT(tag != NULL, "%s got no ETag", step->line);
@@ -253,12 +253,12 @@ TEST_CASE(etag_never_repeats_across_deletes_and_crashes) {
 
     for (int i = 1; i < 100; i++) {
         const char *etag = response_header(
-            http_expect(node->port, "PUT /key", "", "same", 200), "ETag");
+            http_expect(node, "PUT /key", "", "same", 200), "ETag");
 
         EXPECT(strstr(seen, etag) == NULL, "the ETag %s has come back", etag);
         seen = text("%s %s", seen, etag);
         if (i % 7 == 0)
-            http_expect(node->port, "DELETE /key", "", NULL, 200);
+            put(node, "/key", NULL);
         if (i % 35 == 0)
             node_restart(node);
     }
@@ -267,41 +267,41 @@ TEST_CASE(etag_never_repeats_across_deletes_and_crashes) {
 /* ---- Expiry */
 
 TEST_CASE(latest_write_decides_when_a_key_expires) {
-    int port = node_run("-sync second")->port;
+    struct node *node = node_run("-sync second");
 
-    http_expect(port, "PUT /shortened", TTL("3600"), "1", 200);
-    http_expect(port, "PUT /permanent", TTL("1"), "1", 200);
-    http_expect(port, "PUT /permanent", "", "2", 200);
-    http_expect(port, "PUT /renewed", TTL("1"), "1", 200);
-    http_expect(port, "PUT /renewed", TTL("3600"), "2", 200);
+    http_expect(node, "PUT /shortened", TTL("3600"), "1", 200);
+    http_expect(node, "PUT /permanent", TTL("1"), "1", 200);
+    put(node, "/permanent", "2");
+    http_expect(node, "PUT /renewed", TTL("1"), "1", 200);
+    http_expect(node, "PUT /renewed", TTL("3600"), "2", 200);
     int64_t sent_at = now_ms();
-    http_expect(port, "PUT /shortened", TTL("1"), "2", 200);
+    http_expect(node, "PUT /shortened", TTL("1"), "2", 200);
     int64_t gone_by = now_ms() + 2000;
 
     /* A busy machine may delay a request, which does not matter to these. */
     for (int status = 200; status != 404; sleep_ms(5)) {
         bool must_be_gone = now_ms() > gone_by;
 
-        status = http_status(port, "GET /shortened", NULL);
+        status = http_status(node, "GET /shortened", NULL);
         EXPECT(status == 404 || !must_be_gone, "the key is still there");
     }
     EXPECT(now_ms() >= sent_at + 1000, "the key has expired early");
-    http_expect_body(port, "/?list&prefix=s", "");
-    http_expect_body(port, "/permanent", "2");
-    http_expect_body(port, "/renewed", "2");
+    expect_read(node, "/?list&prefix=s", "");
+    expect_read(node, "/permanent", "2");
+    expect_read(node, "/renewed", "2");
 }
 
 TEST_CASE(keys_expire_while_the_node_is_down) {
     struct node *node = node_run("");
 
-    http_expect(node->port, "PUT /sooner", "", "1", 200);
-    http_expect(node->port, "PUT /sooner", TTL("3000"), "2", 200);
-    http_expect(node->port, "PUT /later", TTL("7200"), "3", 200);
+    put(node, "/sooner", "1");
+    http_expect(node, "PUT /sooner", TTL("3000"), "2", 200);
+    http_expect(node, "PUT /later", TTL("7200"), "3", 200);
     node_kill(node);
     node_fault(node, "future-clock", true);
     node_start(node);
-    http_expect(node->port, "GET /sooner", "", NULL, 404);
-    http_expect_body(node->port, "/?list", "later\n");
+    expect_read(node, "/sooner", NULL);
+    expect_read(node, "/?list", "later\n");
 }
 
 /* ---- Listings of odd keys, and long listings */
@@ -313,13 +313,13 @@ TEST_CASE(curl_can_read_each_listed_key) {
         "%23x",       "a+b",       "~-._",     "a//b",    "end/",   "%2Fetc",
         "%0A%0D",     "%22%27%5C", "[1-2]{a}", "_next/a", "_",      "...",
         "a%2F..%2Fb", "a%2F.%2Fb", "..%2Fb",   "a%2F..",  "a%2F.",  "%252E"};
-    int port = node_run("")->port;
+    struct node *node = node_run("");
 
     for (size_t i = 0; i < COUNT(keys); i++)
-        http_expect(port, text("PUT /%s", keys[i]), "", text("(%zu)", i), 200);
+        http_expect(node, text("PUT /%s", keys[i]), "", text("(%zu)", i), 200);
     shell("url=http://127.0.0.1:%d/; curl -sS $url?list | tee listing.log |"
           " sed \"s,^,$url,\" | xargs -d '\\n' curl -sS >curl.log 2>&1",
-          port);
+          node->port);
     for (size_t i = 0; i < COUNT(keys); i++)
         EXPECT(occurrences(file_read("curl.log", NULL), text("(%zu)", i)) == 1,
                "curl did not read %s exactly once", keys[i]);
@@ -328,15 +328,16 @@ TEST_CASE(curl_can_read_each_listed_key) {
 /* So many keys of 1 KB are more than the buffers of a socket hold. */
 #define LONG_KEYS 8000
 
-static void long_keys_write(int port, const char *method, char name) {
+static void long_keys_write(const struct node *node, const char *method,
+                            char name) {
     const char *line = text("%s /%s%c", method, repeated('k', 1000), name);
 
-    http_expect_many(port, line, "", LONG_KEYS, 200);
+    http_expect_many(node, line, "", LONG_KEYS, 200);
 }
 
 /* Request a listing, and leave it unread once it has begun. */
-static FILE *listing_start(int port, const char *version) {
-    FILE *connection = http_connect(port);
+static FILE *listing_start(const struct node *node, const char *version) {
+    FILE *connection = http_connect(node);
 
     http_print(connection, text("GET /?list HTTP/%s\r\n\r\n", version));
     assert_true(http_has_input(connection, PATIENCE_MS));
@@ -354,15 +355,15 @@ static void expect_listing(FILE *connection) {
 }
 
 TEST_CASE(listing_has_each_key_once_despite_writes) {
-    int port = node_run("-sync second")->port;
+    struct node *node = node_run("-sync second");
 
-    long_keys_write(port, "PUT", 's');
-    long_keys_write(port, "PUT", 'd');
-    FILE *first = listing_start(port, "1.1");
-    FILE *second = http_start(port, "GET /?list", "", NULL);
-    long_keys_write(port, "PUT", 's');
-    long_keys_write(port, "PUT", 'n');
-    long_keys_write(port, "DELETE", 'd');
+    long_keys_write(node, "PUT", 's');
+    long_keys_write(node, "PUT", 'd');
+    FILE *first = listing_start(node, "1.1");
+    FILE *second = http_start(node, "GET /?list", "", NULL);
+    long_keys_write(node, "PUT", 's');
+    long_keys_write(node, "PUT", 'n');
+    long_keys_write(node, "DELETE", 'd');
     expect_listing(first);
     expect_listing(second);
 }
@@ -372,13 +373,13 @@ TEST_CASE(listing_that_breaks_off_looks_broken) {
     const char *const versions[] = {"1.1", "1.0"};
     struct node *node = node_run("-sync second");
 
-    long_keys_write(node->port, "PUT", 's');
+    long_keys_write(node, "PUT", 's');
     for (size_t i = 0; i < COUNT(versions); i++) {
         /* A listing whose client leaves must not hold up the next one. */
-        fclose(listing_start(node->port, versions[i]));
-        expect_listing(listing_start(node->port, versions[i]));
+        fclose(listing_start(node, versions[i]));
+        expect_listing(listing_start(node, versions[i]));
 
-        FILE *connection = listing_start(node->port, versions[i]);
+        FILE *connection = listing_start(node, versions[i]);
         node_restart(node);
         assert_int_equal(http_receive(connection, false).status, 0);
     }
@@ -387,24 +388,25 @@ TEST_CASE(listing_that_breaks_off_looks_broken) {
 /* ---- The node's description of itself */
 
 /* Expect a filter of jq to be true of a page. $nodes is the list of nodes. */
-static void expect_json(int port, const char *path, const char *filter) {
+static void expect_json(const struct node *node, const char *path,
+                        const char *filter) {
     MUST("curl -fsS 127.0.0.1:%d%s | tee page.log | jq -es '[{name: \"a\","
          " address: \"127.0.0.1:%d\", status: \"Ready\", reachable: true}]"
          " as $nodes | .[0] | %s' >jq.log",
-         port, path, port, filter);
+         node->port, path, node->port, filter);
 }
 
 TEST_CASE(standalone_node_is_the_only_replica) {
-    int port = node_run("")->port;
+    struct node *node = node_run("");
 
-    expect_json(port, "/_nodes_discovery", ". == $nodes");
-    expect_json(port, "/_nodes/any/key", ". == $nodes");
-    expect_json(port, "/_cluster_status",
+    expect_json(node, "/_nodes_discovery", ". == $nodes");
+    expect_json(node, "/_nodes/any/key", ". == $nodes");
+    expect_json(node, "/_cluster_status",
                 ".nodes == $nodes and .epoch >= 0 and .moving == false and"
                 " (.etcd | type) == \"boolean\" and"
                 " .partitions == [range(32) | [\"a\"]]");
-    http_expect_body(port, "/_nodes_discovery_plain",
-                     text("127.0.0.1:%d\n", port));
+    expect_read(node, "/_nodes_discovery_plain",
+                text("127.0.0.1:%d\n", node->port));
 }
 
 TEST_CASE(metrics_describe_requests_for_keys_and_the_logs) {
@@ -425,15 +427,15 @@ TEST_CASE(metrics_describe_requests_for_keys_and_the_logs) {
         {"etcd_up", " [01]"},
         {"start_time_seconds", " [0-9.]+"},
         {"build_info", ".*\". 1"}};
-    int port = node_run("")->port;
+    struct node *node = node_run("");
 
-    http_expect(port, "PUT /key", "", repeated('v', 700000), 200);
-    http_expect(port, "HEAD /key", "", NULL, 200);
-    http_expect(port, "DELETE /gone", "", NULL, 200);
-    http_expect(port, "GET /key", IF_NONE_MATCH("*"), NULL, 304);
-    http_expect_many(port, "GET /absent", NULL, 2, 404);
-    http_expect(port, "PUT /_ready", "", "1", 403);
-    MUST("curl -fsS 127.0.0.1:%d/_metrics >metrics.log", port);
+    put(node, "/key", repeated('v', 700000));
+    http_expect(node, "HEAD /key", "", NULL, 200);
+    put(node, "/gone", NULL);
+    http_expect(node, "GET /key", IF_NONE_MATCH("*"), NULL, 304);
+    http_expect_many(node, "GET /absent", NULL, 2, 404);
+    http_expect(node, "PUT /_ready", "", "1", 403);
+    MUST("curl -fsS 127.0.0.1:%d/_metrics >metrics.log", node->port);
     for (size_t i = 0; i < COUNT(metrics); i++)
         EXPECT(shell("grep -q '^# HELP estoraje_%s .' metrics.log &&"
                      " grep -Eqx 'estoraje_%s%s' metrics.log",

@@ -30,7 +30,7 @@ static void etcd_create(void) {
 
 static bool etcd_is_healthy(void) {
     EXPECT(process_is_running(etcd.pid), "%s", "etcd has exited");
-    return http_status(etcd.port, "GET /health", NULL) == 200;
+    return shell("curl -fso /dev/null 127.0.0.1:%d/health", etcd.port) == 0;
 }
 
 /* A short election lets etcd start sooner. */
@@ -53,10 +53,8 @@ void etcd_kill(void) {
 }
 
 char *etcdctl(const char *arguments) {
-    MUST("exec >etcdctl.out 2>etcdctl.log;"
-         " etcdctl --endpoints 127.0.0.1:%d %s",
-         etcd.port, arguments);
-    return file_read("etcdctl.out", NULL);
+    return output("exec 2>etcdctl.log; etcdctl --endpoints 127.0.0.1:%d %s",
+                  etcd.port, arguments);
 }
 
 /* ---- The cluster */
@@ -92,7 +90,6 @@ void cluster_create(void) {
         struct node *node = node_new(text("%c", ALL_NAMES[i]));
 
         node->flags = text("-etcd http://127.0.0.1:%d", etcd.port);
-        node->can_have_faults = true;
         *nodes[i] = node;
     }
 }
@@ -124,8 +121,7 @@ bool cluster_is_settled(void) {
 }
 
 void cluster_settle(void) {
-    /* The extra sleep leaves the processor to the nodes. */
-    WAIT_UNTIL((sleep_ms(50), cluster_is_settled()));
+    WAIT_UNTIL(cluster_is_settled());
 }
 
 void cluster_add(const char *names) {
@@ -136,6 +132,12 @@ void cluster_add(const char *names) {
 void cluster_start(const char *names) {
     cluster_create();
     cluster_add(names);
+}
+
+int remove_node(const struct node *asked, const char *name) {
+    char *line = text("DELETE /_nodes/delete/%s", name);
+
+    return http_status(asked, line, NULL);
 }
 
 void cluster_signal(const char *names, int signal_number) {
@@ -161,7 +163,7 @@ void cluster_pass_time(int seconds) {
         fputc('.', passed);
         fflush(passed);
         for (const char *name = names; *name != '\0'; name++)
-            assert_true(is_listening(node_named(*name)));
+            http_expect(node_named(*name), "GET /_health", "", NULL, 200);
         sleep_ms(STEP_MS);
     }
     fclose(passed);
@@ -169,16 +171,8 @@ void cluster_pass_time(int seconds) {
 
 /* ---- Looking at a node */
 
-bool is_ready(const struct node *node) {
-    return http_status(node->port, "GET /_ready", NULL) == 200;
-}
-
-bool is_listening(const struct node *node) {
-    return http_status(node->port, "GET /_health", NULL) == 200;
-}
-
 char *json_get(const struct node *asked, const char *path) {
-    char *json = http(asked->port, text("GET %s", path), "", NULL).body;
+    char *json = http(asked, text("GET %s", path), "", NULL).body;
     char *end = json;
 
     for (const char *next = json; *next != '\0'; next++) {
@@ -194,8 +188,7 @@ bool status_has(const struct node *asked, const char *part) {
 }
 
 void await_unreachable(const struct node *asked, int count) {
-    WAIT_UNTIL(
-        (sleep_ms(20), node_metric(asked, "unreachable_nodes") == count));
+    WAIT_UNTIL(node_metric(asked, "unreachable_nodes") == count);
 }
 
 /* Return how many of the named nodes are replicas of a key. */
@@ -225,73 +218,7 @@ char *key_placed(const char *with, const char *without) {
     return NULL;
 }
 
-char *node_directory(const struct node *node) {
-    return text("/proc/%d/root%s/%s", (int)node->pid, getenv("SANDBOX"),
-                node->name);
-}
-
-bool node_stores(const struct node *node, const char *part) {
-    char *directory = node_directory(node);
-    bool is_found = false;
-
-    for (int partition = 0; partition < PARTITIONS && !is_found; partition++) {
-        size_t len;
-        char *log = file_read(text("%s/%02d.log", directory, partition), &len);
-
-        is_found = memmem(log, len, part, strlen(part)) != NULL;
-        free(log);
-    }
-    return is_found;
-}
-
-void node_limit_disk(struct node *node, int megabytes) {
-    const char *name = node->name;
-
-    MUST("mkdir %s", name);
-    if (shell("unshare -rm mount -t tmpfs none %s 2>mount.log", name) != 0)
-        test_skip("this system does not allow `unshare -rm mount`");
-    node->prefix = text("unshare -rm sh -c 'mount -t tmpfs -o size=%dm none %s"
-                        " && exec \"$@\"' sh %s",
-                        megabytes, name, node->prefix);
-}
-
-void expect_exit(struct node *node, int code, const char *part) {
-    assert_int_equal(node_wait(node), code);
-    EXPECT(node_logged(node, part) > 0, "node %s has not logged \"%s\"",
-           node->name, part);
-}
-
-/* ---- Single requests */
-
-struct response request_end(FILE *connection) {
-    struct response response = http_receive(connection, false);
-
-    fclose(connection);
-    return response;
-}
-
-void put(const struct node *node, const char *key, const char *value) {
-    char *line = text("%s %s", value != NULL ? "PUT" : "DELETE", key);
-
-    http_expect(node->port, line, "", value, 200);
-}
-
-void expect_read(const struct node *node, const char *key, const char *value) {
-    struct response got = http(node->port, text("GET %s", key), "", NULL);
-    bool is_right = got.status == 404;
-
-    if (value != NULL)
-        is_right = got.status == 200 && strcmp(got.body, value) == 0;
-    EXPECT(is_right, "GET %s on %s got %d \"%.200s\"", key, node->name,
-           got.status, got.body);
-    response_free(got);
-}
-
-int remove_node(const struct node *asked, const char *name) {
-    char *line = text("DELETE /_nodes/delete/%s", name);
-
-    return http_status(asked->port, line, NULL);
-}
+/* ---- Batches */
 
 static char *batch_key(struct batch batch, int number) {
     return text("%s%05d", batch.prefix, number);
@@ -330,7 +257,7 @@ void batch_expect(const struct node *node, struct batch batch) {
 
 void batch_expect_listed(const struct node *node, struct batch batch) {
     char *line = text("GET /?list&prefix=%s", batch.prefix + strlen("/"));
-    char *keys = http_expect(node->port, line, "", NULL, 200).body;
+    char *keys = http_expect(node, line, "", NULL, 200).body;
 
     assert_int_equal(occurrences(keys, "\n"), batch.count);
     for (int i = 0; i < batch.count; i++)
@@ -343,7 +270,7 @@ void batch_await(const struct node *node, struct batch batch) {
 
         if (replicas_among(node, key, node->name) == 0)
             continue;
-        WAIT_UNTIL(node_stores(node, key) || (sleep_ms(100), false));
+        WAIT_UNTIL(node_stores(node, key));
     }
 }
 
@@ -422,7 +349,7 @@ static struct response client_request(struct client *client,
     char *line =
         text("%s /load/%td/%td", method, client - clients, key - client->keys);
     int64_t began_at = now_ms();
-    struct response response = http(node->port, line, "", body);
+    struct response response = http(node, line, "", body);
     int64_t duration_ms = now_ms() - began_at;
 
     client->longest_ms = MAX(client->longest_ms, duration_ms);

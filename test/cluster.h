@@ -59,6 +59,9 @@ void cluster_settle(void);
 void cluster_add(const char *names);
 void cluster_start(const char *names);
 
+/* Ask a node to remove the node with this name, and return the status. */
+int remove_node(const struct node *asked, const char *name);
+
 void cluster_signal(const char *names, int signal_number);
 
 /* Kill the nodes at one moment, so that none sees the end of another. */
@@ -69,9 +72,6 @@ void cluster_kill(const char *names);
 void cluster_pass_time(int seconds);
 
 /* ---- Looking at a node */
-
-bool is_ready(const struct node *node);
-bool is_listening(const struct node *node);
 
 /* Return the body of a response to GET without its spaces and newlines. */
 char *json_get(const struct node *asked, const char *path);
@@ -86,32 +86,7 @@ void await_unreachable(const struct node *asked, int count);
  * `without`. Node a is asked, so it must be running. */
 char *key_placed(const char *with, const char *without);
 
-/* Return the path at which the test sees the directory of a running node, even
- * if that node has a disk of its own. */
-char *node_directory(const struct node *node);
-
-/* Return whether one of a running node's logs contains `part`. */
-bool node_stores(const struct node *node, const char *part);
-
-/* Give a node that has not started yet a disk of this size. The disk is empty
- * at each start. The test is skipped if the system does not allow that. */
-void node_limit_disk(struct node *node, int megabytes);
-
-/* Wait until a node exits with `code`, and expect `part` in its log. */
-void expect_exit(struct node *node, int code, const char *part);
-
-/* ---- Single requests. A key is written with its slash, as in "/key". */
-
-/* Receive the response to http_start(), and close the connection. */
-struct response request_end(FILE *connection);
-
-/* Fail the test unless the request succeeds. A `value` of NULL stands for an
- * absent key, so put() then deletes the key, and expect_read() wants 404. */
-void put(const struct node *node, const char *key, const char *value);
-void expect_read(const struct node *node, const char *key, const char *value);
-
-/* Ask a node to remove the node with this name, and return the status. */
-int remove_node(const struct node *asked, const char *name);
+/* ---- Batches */
 
 /* A batch is `count` keys that begin with `prefix`. Their values all differ,
  * and have `len` bytes. */

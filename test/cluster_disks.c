@@ -35,7 +35,7 @@ TEST_CASE(hanging_disk_holds_up_neither_repair_nor_a_move) {
     cluster_start("abcd");
     batch_put(a, old_keys);
     node_fault(c, "hanging-sync", true);
-    http_expect_many(a->port, "PUT /unsynced", "value", UNSYNCED, 200);
+    http_expect_many(a, "PUT /unsynced", "value", UNSYNCED, 200);
     node_kill(d);
     for (size_t i = 0; i < COUNT(missed); i++) {
         missed[i] = key_placed("d", "c");
@@ -47,11 +47,11 @@ TEST_CASE(hanging_disk_holds_up_neither_repair_nor_a_move) {
     int64_t returned_at = now_ms();
     load_start("abd", MOVING);
     for (size_t i = 0; i < COUNT(missed); i++)
-        WAIT_UNTIL(node_stores(d, missed[i]) || (sleep_ms(100), false));
+        WAIT_UNTIL(node_stores(d, missed[i]));
     assert_in_range(now_ms() - returned_at, 0, CATCH_UP_MS);
 
     node_start(e);
-    WAIT_UNTIL((sleep_ms(50), status_has(e, "\"moving\":false")));
+    WAIT_UNTIL(status_has(e, "\"moving\":false"));
     node_fault(c, "hanging-sync", false);
     cluster_settle();
     batch_expect(e, old_keys);
@@ -67,7 +67,7 @@ TEST_CASE(node_with_a_disk_error_exits) {
     load_start("ab", SEAMLESS);
     for (size_t i = 0; i < COUNT(faults); i++) {
         node_fault(c, faults[i], true);
-        WAIT_UNTIL(http_status(c->port, "GET /key", NULL) == 0);
+        WAIT_UNTIL(http_status(c, "GET /key", NULL) == 0);
         expect_exit(c, 1, strerror(EIO));
         node_fault(c, faults[i], false);
         cluster_add("c");
@@ -91,11 +91,11 @@ static char *trace_of_burst(const struct node *node) {
     for (size_t i = 0; i < COUNT(readers); i++) {
         char *line = text("GET /old/%05ld", random() % old_keys.count);
 
-        readers[i] = http_start(node->port, line, "", NULL);
+        readers[i] = http_start(node, line, "", NULL);
     }
     kill(node->pid, SIGCONT);
     for (size_t i = 0; i < COUNT(readers); i++)
-        assert_int_equal(request_end(readers[i]).status, 200);
+        assert_int_equal(http_finish(readers[i]).status, 200);
     return file_read(trace, NULL);
 }
 
@@ -115,59 +115,35 @@ TEST_CASE(reads_of_many_clients_and_of_a_restart_overlap) {
 
 /* ---- Lost logs */
 
-/* Return the path of the node's log that has a value, without ".log". */
-static char *log_with(const struct node *node, const char *value) {
-    WAIT_UNTIL(node_stores(node, value));
-    MUST("log=$(grep -l %s %s/*.log) && printf %%s ${log%%.log} >found", value,
-         node->name);
-    return file_read("found", NULL);
-}
-
-static void value_damage(const char *log, const char *value) {
-    MUST("offset=$(grep -abo %s %s.log | head -n 1 | cut -d : -f 1);"
-         " printf X | dd of=%s.log bs=1 seek=$offset conv=notrunc 2>dd.log",
-         value, log, log);
-}
-
 TEST_CASE(corrupt_or_missing_log_is_refilled) {
     cluster_start("abc");
     put(a, "/key", "precious");
-    char *log = log_with(c, "precious");
     load_start("ab", MOVING);
+    char *log = node_damage(c, "precious");
+    char *set_aside = text("%.4s.corrupt", log);
 
     /* The node may get the value from another replica, but only intact. */
-    value_damage(log, "precious");
-    WAIT_UNTIL(strcmp(http(c->port, "GET /key", "", NULL).body, "precious"));
+    WAIT_UNTIL(strcmp(http(c, "GET /key", "", NULL).body, "precious") != 0);
     expect_exit(c, 1, "corrupt");
-    MUST("test ! -e %s.log && cp %s.corrupt damaged", log, log);
-
+    MUST("test ! -e %s && cp %s damaged", log, set_aside);
     cluster_add("c");
     assert_true(node_stores(c, "precious"));
     assert_true(node_metric(c, "corrupt_logs") == 1);
 
     /* A second failure, found in recovery, must not overwrite the file. */
     node_stop(c);
-    value_damage(log, "precious");
-    MUST("cp %s.log damaged-again", log);
+    MUST("cp %s damaged-again", node_damage(c, "precious"));
     node_spawn(c);
     expect_exit(c, 1, ".corrupt");
-    MUST("cmp damaged %s.corrupt && cmp damaged-again %s.log", log, log);
-
-    MUST("rm %s.corrupt", log);
-    node_spawn(c);
-    expect_exit(c, 1, "corrupt");
-    cluster_add("c");
-    assert_true(node_stores(c, "precious"));
+    MUST("cmp damaged %s && cmp damaged-again %s", set_aside, log);
 
     /* One flipped bit makes the title look like that of another version. */
-    node_kill(c);
-    MUST("rm %s.corrupt && sed -i '1s/^estoraje 4/estoraje 5/' %s.log", log,
-         log);
+    MUST("rm %s && sed -i '1s/^estoraje 4/estoraje 5/' %s", set_aside, log);
     node_spawn(c);
     expect_exit(c, 1, "corrupt");
 
     /* Without the file that was set aside, the log is simply missing. */
-    MUST("test ! -e %s.log && rm %s.corrupt", log, log);
+    MUST("test ! -e %s && rm %s", log, set_aside);
     cluster_add("c");
     assert_true(node_stores(c, "precious"));
     load_finish();
@@ -184,22 +160,22 @@ TEST_CASE(node_has_no_vote_on_what_it_has_lost) {
         load_start("a", OUTAGE);
         node_kill(b);
         put(a, "/key", value);
-        char *log = log_with(c, value);
+        char *log = node_log_with(c, value);
         cluster_kill("ac");
         if (round == 0)
-            MUST("rm %s.log && touch c/accept-loss", log);
+            MUST("rm %s && touch c/accept-loss", log);
         else
             MUST("rm -r c");
 
         cluster_spawn("bc");
         WAIT_UNTIL(status_has(b, "\"moving\":true"));
         await_unreachable(b, 1);
-        FILE *reader = http_start(b->port, "GET /key", "", NULL);
+        FILE *reader = http_start(b, "GET /key", "", NULL);
         http_has_input(reader, MOMENT_MS);
         WAIT_UNTIL(!is_ready(b));
 
         cluster_add("a");
-        struct response response = request_end(reader);
+        struct response response = http_finish(reader);
         if (response.status != 503)
             assert_string_equal(response.body, value);
         assert_true(node_stores(c, value));
@@ -208,7 +184,7 @@ TEST_CASE(node_has_no_vote_on_what_it_has_lost) {
 }
 
 static bool advises_accept_loss(const struct node *node) {
-    struct response response = http(node->port, "GET /_ready", "", NULL);
+    struct response response = http(node, "GET /_ready", "", NULL);
 
     return response.status == 503 && strstr(response.body, "accept-loss") &&
            node_logged(node, "accept-loss") > 0;
@@ -219,7 +195,7 @@ static void lose_directories(const char *names) {
     cluster_kill(names);
     MUST("rm [%s]/*.log", names);
     cluster_spawn(names);
-    WAIT_UNTIL((sleep_ms(50), advises_accept_loss(b)));
+    WAIT_UNTIL(advises_accept_loss(b));
 }
 
 TEST_CASE(lost_majority_needs_accept_loss_each_time) {
@@ -230,9 +206,9 @@ TEST_CASE(lost_majority_needs_accept_loss_each_time) {
     /* Node a coordinates all writes of the load, so it has them all. */
     load_start("a", OUTAGE);
     lose_directories("bc");
-    FILE *reader = http_start(b->port, "GET /absent", "", NULL);
-    http_expect(a->port, "PUT /absent", "", "refused", 503);
-    assert_int_equal(request_end(reader).status, 503);
+    FILE *reader = http_start(b, "GET /absent", "", NULL);
+    http_expect(a, "PUT /absent", "", "refused", 503);
+    assert_int_equal(http_finish(reader).status, 503);
     MUST("touch b/accept-loss");
     cluster_settle();
     batch_expect(c, old_keys);

@@ -13,7 +13,7 @@
 
 static void await_etcd(const struct node *node, bool is_up) {
     WAIT_UNTIL(is_listening(node));
-    WAIT_UNTIL((sleep_ms(20), node_metric(node, "etcd_up") == is_up));
+    WAIT_UNTIL(node_metric(node, "etcd_up") == is_up);
     assert_true(status_has(node, is_up ? "\"etcd\":true" : "\"etcd\":false"));
 }
 
@@ -23,10 +23,10 @@ TEST_CASE(nodes_fail_and_restart_while_etcd_is_slow_or_down) {
     cluster_start("abc");
     load_start("ab", SEAMLESS);
     kill(etcd.pid, SIGSTOP);
-    FILE *removal = http_start(a->port, "DELETE /_nodes/delete/c", "", NULL);
+    FILE *removal = http_start(a, "DELETE /_nodes/delete/c", "", NULL);
     await_etcd(a, false);
     node_restart(c);
-    assert_int_equal(request_end(removal).status, 504);
+    assert_int_equal(http_finish(removal).status, 504);
     etcd_kill();
     node_kill(c);
     load_stop();
@@ -61,13 +61,13 @@ TEST_CASE(node_that_has_lost_a_log_waits_for_etcd) {
     MUST("rm $(grep -l precious c/*.log)");
     cluster_spawn("bc");
     await_etcd(c, false);
-    http_expect(c->port, "GET /_ready", "", NULL, 503);
+    http_expect(c, "GET /_ready", "", NULL, 503);
     node_stop(c);
 
     node_kill(a);
     node_spawn(c);
     await_etcd(c, false);
-    http_expect(b->port, "GET /key", "", NULL, 503);
+    http_expect(b, "GET /key", "", NULL, 503);
 
     node_start(a);
     WAIT_UNTIL(is_ready(b));
@@ -81,10 +81,9 @@ TEST_CASE(node_that_has_lost_a_log_waits_for_etcd) {
 /* An etcd that has exceeded its quota serves reads, but refuses writes. */
 TEST_CASE(etcd_that_refuses_writes_is_logged_once) {
     cluster_create();
-    assert_int_equal(http_status(etcd.port, "POST /v3/maintenance/alarm",
-                                 "{\"action\":\"ACTIVATE\",\"memberID\":1,"
-                                 "\"alarm\":\"NOSPACE\"}"),
-                     200);
+    MUST("curl -fso /dev/null 127.0.0.1:%d/v3/maintenance/alarm -d"
+         " '{\"action\":\"ACTIVATE\",\"memberID\":1,\"alarm\":\"NOSPACE\"}'",
+         etcd.port);
     node_spawn(a);
     WAIT_UNTIL(node_logged(a, "cannot use etcd") > 0);
     cluster_pass_time(30);

@@ -65,7 +65,7 @@ TEST_CASE(frozen_or_starved_node_goes_unnoticed) {
     char *key = key_placed("c", "");
     put(a, key, "old");
     batch_put(a, large);
-    FILE *reader = http_connect(c->port);
+    FILE *reader = http_connect(c);
     load_start("abd", SEAMLESS);
 
     kill(c->pid, SIGSTOP);
@@ -75,7 +75,7 @@ TEST_CASE(frozen_or_starved_node_goes_unnoticed) {
     put(a, key, "new");
     assert_true(http_send(reader, text("GET %s", key), "", NULL, 0));
     kill(c->pid, SIGCONT);
-    assert_string_equal(request_end(reader).body, "new");
+    assert_string_equal(http_finish(reader).body, "new");
     cluster_settle();
 
     /* The node runs just often enough to keep its links. */
@@ -90,7 +90,7 @@ TEST_CASE(frozen_or_starved_node_goes_unnoticed) {
 }
 
 static bool blames_the_clock(const struct node *node) {
-    struct response response = http(node->port, "GET /_ready", "", NULL);
+    struct response response = http(node, "GET /_ready", "", NULL);
 
     return response.status == 503 && strstr(response.body, "clock") != NULL;
 }
@@ -101,13 +101,13 @@ TEST_CASE(node_with_a_wrong_clock_is_left_out) {
     static const char *const faults[] = {"future-clock", "past-clock"};
 
     cluster_start("abc");
-    http_expect(a->port, "PUT /key", "TTL: 1000\r\n", "value", 200);
+    http_expect(a, "PUT /key", "TTL: 1000\r\n", "value", 200);
     load_start("ab", SEAMLESS);
     for (size_t i = 0; i < COUNT(faults); i++) {
         node_fault(c, faults[i], true);
         WAIT_UNTIL(blames_the_clock(c));
         if (i == 0)
-            http_expect(c->port, "PUT /key", "", "refused", 503);
+            http_expect(c, "PUT /key", "", "refused", 503);
         load_progress();
         node_fault(c, faults[i], false);
         cluster_settle();
@@ -147,21 +147,21 @@ TEST_CASE(partition_without_two_replicas_waits_for_one_of_them) {
     await_unreachable(a, 2);
 
     FILE *requests[] = {
-        http_start(a->port, text("GET %s", stranded), "", NULL),
-        http_start(a->port, text("GET %s", absent), "", NULL),
-        http_start(a->port, text("PUT %s", stranded), "", "refused"),
-        http_start(a->port, text("DELETE %s", stranded), "", NULL),
+        http_start(a, text("GET %s", stranded), "", NULL),
+        http_start(a, text("GET %s", absent), "", NULL),
+        http_start(a, text("PUT %s", stranded), "", "refused"),
+        http_start(a, text("DELETE %s", stranded), "", NULL),
     };
-    FILE *listing = http_start(a->port, "GET /?list", "", NULL);
+    FILE *listing = http_start(a, "GET /?list", "", NULL);
     put(a, unharmed, "value");
     expect_read(b, unharmed, "value");
-    WAIT_UNTIL(http_status(a->port, "GET /_ready", NULL) == 503);
-    assert_true(is_listening(a));
+    WAIT_UNTIL(http_status(a, "GET /_ready", NULL) == 503);
+    http_expect(a, "GET /_health", "", NULL, 200);
     for (size_t i = 0; i < COUNT(requests); i++)
-        assert_int_equal(request_end(requests[i]).status, 503);
+        assert_int_equal(http_finish(requests[i]).status, 503);
 
     /* A listing that lacks a partition must not look complete. */
-    assert_int_not_equal(request_end(listing).status, 200);
+    assert_int_not_equal(http_finish(listing).status, 200);
 
     node_start(d);
     WAIT_UNTIL(is_ready(a) && is_ready(b));
@@ -192,22 +192,22 @@ TEST_CASE(write_counts_only_when_it_is_on_two_disks) {
     cluster_start("abc");
     node_fault(b, "hanging-sync", true);
     node_fault(c, "hanging-sync", true);
-    FILE *writer = http_start(a->port, "PUT /key", "", "precious");
+    FILE *writer = http_start(a, "PUT /key", "", "precious");
     WAIT_UNTIL(node_stores(b, "precious") && node_stores(c, "precious"));
-    FILE *reader = http_start(b->port, "GET /key", "", NULL);
+    FILE *reader = http_start(b, "GET /key", "", NULL);
     assert_false(http_has_input(reader, MOMENT_MS));
     assert_false(http_has_input(writer, 0));
 
     node_fault(c, "hanging-sync", false);
-    assert_int_equal(request_end(writer).status, 200);
-    assert_string_equal(request_end(reader).body, "precious");
+    assert_int_equal(http_finish(writer).status, 200);
+    assert_string_equal(http_finish(reader).body, "precious");
 
     /* A node that stops answers even a write that cannot finish. */
     node_fault(c, "hanging-sync", true);
-    writer = http_start(a->port, "PUT /key", "", "doubtful");
+    writer = http_start(a, "PUT /key", "", "doubtful");
     WAIT_UNTIL(node_stores(c, "doubtful"));
     node_stop(a);
-    assert_int_equal(request_end(writer).status, 504);
+    assert_int_equal(http_finish(writer).status, 504);
 }
 
 /* The write reaches only a. Once a client has read the new value from a and b,
@@ -217,13 +217,13 @@ TEST_CASE(read_makes_an_uncertain_write_certain) {
     put(a, "/key", "old");
     node_fault(b, "no-space", true);
     node_fault(c, "no-space", true);
-    http_expect(a->port, "PUT /key", "", "new", 504);
+    http_expect(a, "PUT /key", "", "new", 504);
     node_kill(c);
     node_fault(b, "no-space", false);
     node_fault(c, "no-space", false);
 
     WAIT_UNTIL(node_metric(b, "disk_full") == 0);
-    char *seen = http_expect(a->port, "GET /key", "", NULL, 200).body;
+    char *seen = http_expect(a, "GET /key", "", NULL, 200).body;
     node_kill(a);
     node_start(c);
     expect_read(c, "/key", seen);

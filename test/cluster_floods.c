@@ -26,16 +26,6 @@ static void plain_cluster_add(const char *names) {
     cluster_add(names);
 }
 
-/* Return the number that follows `label` in the file /proc/PID/`file`. */
-static size_t node_statistic(const struct node *node, const char *file,
-                             const char *label) {
-    char *lines = file_read(text("/proc/%d/%s", (int)node->pid, file), NULL);
-    char *found = strstr(lines, label);
-
-    EXPECT(found != NULL, "node %s has no %s in /proc", node->name, label);
-    return strtoul(found + strlen(label), NULL, 10);
-}
-
 /* Have `clients` clients make `count` requests to a node, and return how many
  * got 200. All others must get 503 or 504. The target of each is `path` and a
  * number. They upload `len` bytes, or download if `len` is 0. */
@@ -55,10 +45,10 @@ static int flood(const struct node *node, const char *path, int clients,
         sleep_ms(50);
     assert_int_equal(process_wait(curl), 0);
 
-    char *output = file_read("flood.out", NULL);
-    int served = occurrences(output, "(200)");
-    int shed = occurrences(output, "(503)") + occurrences(output, "(504)");
-    EXPECT(served + shed == count, "the flood got:\n%s", output);
+    char *statuses = file_read("flood.out", NULL);
+    int served = occurrences(statuses, "(200)");
+    int shed = occurrences(statuses, "(503)") + occurrences(statuses, "(504)");
+    EXPECT(served + shed == count, "the flood got:\n%s", statuses);
     print_message("The flood had %d of %d requests served.\n", served, count);
     return served;
 }
@@ -153,7 +143,7 @@ static void requests_abandon(const char *request, int count, int patience_ms) {
     FILE *clients[count];
 
     for (int i = 0; i < count; i++) {
-        clients[i] = http_connect(a->port);
+        clients[i] = http_connect(a);
         send(fileno(clients[i]), request, strlen(request), MSG_DONTWAIT);
     }
     sleep_ms(patience_ms);
@@ -228,7 +218,7 @@ TEST_CASE(million_keys_move_and_then_cost_nothing) {
     b->flags = text("%s -sync second", b->flags);
     a->flags = "-sync second";
     node_start(a);
-    http_expect_many(a->port, "PUT /key", "value", KEYS, 200);
+    http_expect_many(a, "PUT /key", "value", KEYS, 200);
     node_stop(a);
 
     a->flags = b->flags;

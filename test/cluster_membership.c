@@ -14,10 +14,10 @@ TEST_CASE(founder_serves_no_key_until_there_are_two_nodes) {
     WAIT_UNTIL(status_has(a, "\"etcd\":false"));
     etcd_start();
     WAIT_UNTIL(status_has(a, "\"name\":\"a\""));
-    FILE *reader = http_start(a->port, "GET /key", "", NULL);
-    http_expect(a->port, "PUT /key", "", "refused", 503);
-    assert_int_equal(request_end(reader).status, 503);
-    http_expect(a->port, "GET /_ready", "", NULL, 503);
+    FILE *reader = http_start(a, "GET /key", "", NULL);
+    http_expect(a, "PUT /key", "", "refused", 503);
+    assert_int_equal(http_finish(reader).status, 503);
+    http_expect(a, "GET /_ready", "", NULL, 503);
 
     cluster_add("b");
     expect_read(b, "/key", NULL);
@@ -58,7 +58,7 @@ TEST_CASE(directory_with_data_founds_a_cluster_but_joins_none) {
 
 /* Fail the test unless jq finds that the filter holds for the response. */
 static void expect_json(const char *path, const char *filter) {
-    char *json = http_expect(a->port, text("GET %s", path), "", NULL, 200).body;
+    char *json = http_expect(a, text("GET %s", path), "", NULL, 200).body;
 
     file_write("json", json, strlen(json));
     EXPECT(shell("jq -e '%s' json >jq.log 2>&1", filter) == 0, "%s is %s", path,
@@ -78,7 +78,7 @@ TEST_CASE(status_describes_the_cluster) {
                      " and (.partitions | map(unique | length))"
                      "     == [range(%d) | %d]",
                      entry, PARTITIONS, REPLICAS));
-    char *plain = http(a->port, "GET /_nodes_discovery_plain", "", NULL).body;
+    char *plain = http(a, "GET /_nodes_discovery_plain", "", NULL).body;
     assert_int_equal(occurrences(plain, "\n"), 4);
     assert_int_equal(occurrences(plain, text("127.0.0.1:%d\n", d->port)), 1);
 
@@ -100,17 +100,16 @@ TEST_CASE(node_serves_keys_of_which_it_is_no_replica) {
     char *get = text("GET %s", key);
     int64_t written_at = now_ms();
     struct response written =
-        http_expect(d->port, text("POST %s", key),
+        http_expect(d, text("POST %s", key),
                     text("Content-Type: a/b\r\nTTL: %d\r\n", TTL), "one", 200);
     char *etag = response_header(written, "ETag");
-    struct response head =
-        http_expect(d->port, text("HEAD %s", key), "", NULL, 200);
+    struct response head = http_expect(d, text("HEAD %s", key), "", NULL, 200);
     assert_string_equal(response_header(head, "ETag"), etag);
     assert_string_equal(response_header(head, "Content-Type"), "a/b");
     assert_string_equal(response_header(head, "Content-Length"), "3");
-    http_expect(d->port, get, text("If-None-Match: %s\r\n", etag), NULL, 304);
-    http_expect(b->port, get, text("If-None-Match: %s\r\n", etag), NULL, 304);
-    WAIT_UNTIL((sleep_ms(50), http_status(d->port, get, NULL) == 404));
+    http_expect(d, get, text("If-None-Match: %s\r\n", etag), NULL, 304);
+    http_expect(b, get, text("If-None-Match: %s\r\n", etag), NULL, 304);
+    WAIT_UNTIL(http_status(d, get, NULL) == 404);
     assert_true(now_ms() - written_at >= TTL * 1000);
 
     char *value = repeated('v', 16 * MIB);
@@ -142,7 +141,7 @@ TEST_CASE(idle_clients_do_not_keep_other_nodes_out) {
 
     /* Half of the clients have made a request, and half have sent nothing. */
     for (size_t i = 0; i < COUNT(idlers); i++) {
-        idlers[i] = http_connect(a->port);
+        idlers[i] = http_connect(a);
         if (i % 2 == 0)
             http_send(idlers[i], "GET /_health", "", NULL, 0);
     }
@@ -154,7 +153,7 @@ TEST_CASE(idle_clients_do_not_keep_other_nodes_out) {
     /* We cannot ask a, which has no room for another client. */
     cluster_spawn("cdef");
     for (const char *name = "bcdef"; *name != '\0'; name++)
-        WAIT_UNTIL((sleep_ms(20), reaches_six_nodes(node_named(*name))));
+        WAIT_UNTIL(reaches_six_nodes(node_named(*name)));
     for (size_t i = 0; i < COUNT(idlers); i++)
         fclose(idlers[i]);
 }
@@ -247,12 +246,12 @@ TEST_CASE(newcomers_deny_no_key_and_a_dead_one_holds_up_the_move) {
     WAIT_UNTIL(status_has(e, "\"name\":\"d\""));
     await_unreachable(e, 3);
     for (int i = 0; i < old_keys.count; i++)
-        readers[i] = http_start(e->port, text("GET /old/%05d", i), "", NULL);
+        readers[i] = http_start(e, text("GET /old/%05d", i), "", NULL);
     sleep_ms(MOMENT_MS);
     node_kill(d);
     cluster_signal("abc", SIGCONT);
     for (int i = 0; i < old_keys.count; i++)
-        assert_int_not_equal(request_end(readers[i]).status, 404);
+        assert_int_not_equal(http_finish(readers[i]).status, 404);
 
     for (const char *name = "abce"; *name != '\0'; name++) {
         WAIT_UNTIL(status_has(node_named(*name), "\"name\":\"d\""));

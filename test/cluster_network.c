@@ -16,9 +16,9 @@ TEST_CASE(isolated_node_goes_unnoticed_and_serves_no_old_value) {
     /* Node c gets these requests before it has noticed anything. */
     network_isolate(c);
     put(a, key, "new");
-    FILE *writer = http_start(c->port, "PUT /other", "", "refused");
-    http_expect(c->port, text("GET %s", key), "", NULL, 503);
-    assert_int_equal(request_end(writer).status, 503);
+    FILE *writer = http_start(c, "PUT /other", "", "refused");
+    http_expect(c, text("GET %s", key), "", NULL, 503);
+    assert_int_equal(http_finish(writer).status, 503);
     WAIT_UNTIL(!is_ready(c));
     await_unreachable(a, 1);
 
@@ -110,7 +110,7 @@ TEST_CASE(move_survives_the_death_of_a_node) {
     await_unreachable(a, 0);
     await_unreachable(b, 0);
     node_kill(c);
-    WAIT_UNTIL((sleep_ms(50), status_has(d, "\"moving\":false")));
+    WAIT_UNTIL(status_has(d, "\"moving\":false"));
     batch_expect(d, keys);
     load_finish();
 }

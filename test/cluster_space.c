@@ -12,21 +12,15 @@
 
 /* Return the sizes and times of the nodes' files, and etcd's revision. */
 static char *disks_describe(const char *names) {
-    char *description = etcdctl("get estoraje/view -w fields | grep Revision");
-
-    for (const char *name = names; *name != '\0'; name++) {
-        shell("stat -c '%%n %%s %%y' '%s'/* >files 2>&1",
-              node_directory(node_named(*name)));
-        description = text("%s%s", description, file_read("files", NULL));
-    }
-    return description;
+    return text("%s%s", etcdctl("get estoraje/view -w fields | grep Revision"),
+                output("stat -c '%%n %%s %%y' [%s]/* 2>&1 || true", names));
 }
 
 static size_t bytes_read(const char *names) {
     size_t bytes = 0;
 
     for (const char *name = names; *name != '\0'; name++)
-        bytes += node_io_bytes(node_named(*name), "rchar");
+        bytes += node_statistic(node_named(*name), "io", "rchar:");
     return bytes;
 }
 
@@ -80,8 +74,8 @@ TEST_CASE(space_comes_back_and_deleted_keys_do_not) {
 
     batch_put(a, kept);
     batch_delete(a, deleted);
-    http_expect(a->port, "PUT /gone/expired", "TTL: 1\r\n",
-                repeated('v', 8 * MIB), 200);
+    http_expect(a, "PUT /gone/expired", "TTL: 1\r\n", repeated('v', 8 * MIB),
+                200);
     WITHIN_MINUTES(5, has_at_most(a, MIB) && has_at_most(b, MIB));
     WAIT_UNTIL(stays_idle("ab"));
     cluster_pass_time(6 * MINUTE);
@@ -105,12 +99,12 @@ TEST_CASE(space_comes_back_and_deleted_keys_do_not) {
 
 /* Let another program take most of the reserve. */
 static void disk_fill(const struct node *node) {
-    MUST("fallocate -l %dM '%s/other'", DISK_MIB - 20, node_directory(node));
+    disk_leave(node, 20);
     WAIT_UNTIL(node_metric(node, "disk_full") == 1);
 }
 
 static void disk_free(const struct node *node) {
-    MUST("rm '%s/other'", node_directory(node));
+    MUST("rm %s/other.*", node->name);
     WAIT_UNTIL(node_metric(node, "disk_full") == 0);
 }
 
@@ -118,7 +112,7 @@ TEST_CASE(one_full_disk_goes_unnoticed) {
     struct batch missed = {"/missed/", 8, MIB};
 
     cluster_create();
-    node_limit_disk(c, DISK_MIB);
+    disk_create(c, DISK_MIB);
     cluster_add("abc");
     load_start("ab", SEAMLESS);
     disk_fill(c);
@@ -143,14 +137,14 @@ TEST_CASE(two_full_disks_refuse_writes_until_keys_are_deleted) {
     int status = 200;
 
     cluster_create();
-    node_limit_disk(b, DISK_MIB);
-    node_limit_disk(c, DISK_MIB);
+    disk_create(b, DISK_MIB);
+    disk_create(c, DISK_MIB);
     cluster_add("abc");
     load_start("abc", FULL);
     while (status == 200) {
         char *line = text("PUT %s%05d", filling.prefix, filling.count++);
 
-        status = http_status(a->port, line, value);
+        status = http_status(a, line, value);
         sleep_ms(50);
     }
     assert_int_equal(status, 507);
@@ -159,8 +153,8 @@ TEST_CASE(two_full_disks_refuse_writes_until_keys_are_deleted) {
     /* An empty value is no tombstone, and may not use the reserve. */
     WAIT_UNTIL(node_metric(b, "disk_full") == 1 &&
                node_metric(c, "disk_full") == 1);
-    http_expect(a->port, "PUT /refused", "", "", 507);
-    http_expect(b->port, "PUT /refused", "", "value", 507);
+    http_expect(a, "PUT /refused", "", "", 507);
+    http_expect(b, "PUT /refused", "", "value", 507);
     expect_read(c, "/filling/00000", value);
     load_progress();
 
@@ -176,9 +170,8 @@ TEST_CASE(full_newcomer_holds_up_the_move_until_it_has_room) {
     struct batch keys = {"/keys/", 100, 100};
 
     cluster_create();
-    node_limit_disk(d, DISK_MIB);
-    d->prefix = text("%s sh -c 'fallocate -l %dM d/other && exec \"$@\"' sh",
-                     d->prefix, DISK_MIB - 20);
+    disk_create(d, DISK_MIB);
+    disk_leave(d, 20);
     cluster_add("abc");
     batch_put(a, keys);
     load_start("abc", MOVING);
@@ -192,7 +185,7 @@ TEST_CASE(full_newcomer_holds_up_the_move_until_it_has_room) {
     load_finish();
 }
 
-/* Unlike a disk from node_limit_disk(), this one keeps its files at a start. */
+/* Unlike a disk from disk_create(), this one keeps its files at a start. */
 static void disk_report_full(const struct node *node) {
     node_fault(node, "full-disk", true);
     WAIT_UNTIL(node_metric(node, "disk_full") == 1);
@@ -204,12 +197,12 @@ TEST_CASE(full_node_keeps_room_for_a_compaction) {
     char *key = repeated('k', 1000);
 
     cluster_create();
-    node_limit_disk(c, DISK_MIB);
+    disk_create(c, DISK_MIB);
     cluster_add("abc");
-    MUST("fallocate -l %dM '%s/other'", DISK_MIB - 5, node_directory(c));
+    disk_leave(c, 5);
     WAIT_UNTIL(node_metric(c, "disk_full") == 1);
-    http_expect_many(a->port, text("PUT /%s", key), "", 3000, 200);
-    http_expect_many(a->port, text("DELETE /%s", key), NULL, 3000, 200);
+    http_expect_many(a, text("PUT /%s", key), "", 3000, 200);
+    http_expect_many(a, text("DELETE /%s", key), NULL, 3000, 200);
     assert_in_range(node_metric(c, "log_bytes"), 0, 2 * MIB);
 }
 
@@ -233,19 +226,19 @@ TEST_CASE(read_waits_for_a_slow_holder_if_another_replica_is_full) {
     disk_report_full(c);
     put(a, "/key", "old");
     node_fault(b, "no-space", true);
-    http_expect(a->port, "PUT /key", "", "new", 504);
+    http_expect(a, "PUT /key", "", "new", 504);
 
     /* While c is frozen, the read has to hear from a, and finds that value. */
     cluster_signal("c", SIGSTOP);
     node_fault(a, "hanging-read", true);
     node_fault(b, "no-space", false);
-    FILE *reader = http_start(b->port, "GET /key", "", NULL);
+    FILE *reader = http_start(b, "GET /key", "", NULL);
     WAIT_UNTIL(access("a.hanging-read.met", F_OK) == 0 ||
                http_has_input(reader, 0));
     cluster_signal("c", SIGCONT);
     http_has_input(reader, MOMENT_MS);
     node_fault(a, "hanging-read", false);
-    assert_int_equal(request_end(reader).status, 200);
+    assert_int_equal(http_finish(reader).status, 200);
 }
 
 /* The key is on a and d, and moves to a, b and c. A read needs a majority of

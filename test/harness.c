@@ -16,6 +16,7 @@
 #include <poll.h>
 #include <sys/param.h>
 #include <sys/socket.h>
+#include <sys/statvfs.h>
 #include <sys/time.h>
 #include <sys/wait.h>
 #include <time.h>
@@ -204,6 +205,7 @@ struct node *node_new(const char *name) {
 
     *node = (struct node){.name = strdup(name), .prefix = "", .flags = ""};
     node->port = port_reserve();
+    node->can_have_faults = true;
     return node;
 }
 
@@ -230,21 +232,16 @@ void node_spawn(struct node *node) {
                               name, node->flags);
 }
 
-static bool node_is_ready(const struct node *node) {
-    EXPECT(process_is_running(node->pid), "node %s has exited", node->name);
-    return http_status(node->port, "GET /_ready", NULL) == 200;
-}
-
 void node_start(struct node *node) {
     node_spawn(node);
-    WAIT_UNTIL(node_is_ready(node));
+    WAIT_UNTIL(is_ready(node) || !process_is_running(node->pid));
+    EXPECT(process_is_running(node->pid), "node %s has exited", node->name);
 }
 
 struct node *node_run(const char *flags) {
     struct node *node = node_new("a");
 
     node->flags = flags;
-    node->can_have_faults = true;
     node_start(node);
     return node;
 }
@@ -268,6 +265,12 @@ int node_wait(struct node *node) {
     return node_end(node, 0);
 }
 
+void expect_exit(struct node *node, int code, const char *part) {
+    assert_int_equal(node_wait(node), code);
+    EXPECT(strstr(output("tail -n 1 %s.log", node->name), part) != NULL,
+           "the last line of node %s lacks \"%s\"", node->name, part);
+}
+
 void node_stop(struct node *node) {
     int code = node_end(node, SIGTERM);
 
@@ -286,6 +289,18 @@ void node_restart(struct node *node) {
     node_start(node);
 }
 
+/* ---- Looking at a node */
+
+bool is_listening(const struct node *node) {
+    FILE *connection = http_connect(node);
+
+    return connection != NULL && fclose(connection) == 0;
+}
+
+bool is_ready(const struct node *node) {
+    return http_status(node, "GET /_ready", NULL) == 200;
+}
+
 int node_logged(const struct node *node, const char *part) {
     char *log = file_read(text("%s.log", node->name), NULL);
     int count = occurrences(log, part);
@@ -295,7 +310,7 @@ int node_logged(const struct node *node, const char *part) {
 }
 
 double node_metric(const struct node *node, const char *name) {
-    char *page = http_expect(node->port, "GET /_metrics", "", NULL, 200).body;
+    char *page = http_expect(node, "GET /_metrics", "", NULL, 200).body;
     char *label = text("\nestoraje_%s ", name);
     char *found = strstr(page, label);
 
@@ -303,13 +318,54 @@ double node_metric(const struct node *node, const char *name) {
     return atof(found + strlen(label));
 }
 
-size_t node_io_bytes(const struct node *node, const char *counter) {
-    char *counters = file_read(text("/proc/%d/io", (int)node->pid), NULL);
-    char *found = strstr(counters, counter);
+size_t node_statistic(const struct node *node, const char *file,
+                      const char *label) {
+    char *lines = file_read(text("/proc/%d/%s", (int)node->pid, file), NULL);
+    char *found = strstr(lines, label);
 
-    if (found == NULL)
-        test_skip("there is no /proc/PID/io");
-    return strtoul(found + strlen(counter) + strlen(": "), NULL, 10);
+    if (lines[0] == '\0' || found == NULL)
+        test_skip(text("there is no %s in /proc/PID/%s", label, file));
+    return strtoul(found + strlen(label), NULL, 10);
+}
+
+bool node_stores(const struct node *node, const char *part) {
+    return shell("grep -qsF '%s' %s/*.log", part, node->name) == 0;
+}
+
+char *node_log_with(const struct node *node, const char *part) {
+    WAIT_UNTIL(node_stores(node, part));
+    return strtok(output("grep -lF '%s' %s/*.log", part, node->name), "\n");
+}
+
+/* ---- Faults */
+
+char *node_damage(const struct node *node, const char *value) {
+    char *log = node_log_with(node, value);
+    int offset = atoi(output("grep -abo %s %s", value, log));
+
+    MUST("printf X | dd of=%s bs=1 seek=%d conv=notrunc 2>dd.log", log, offset);
+    return log;
+}
+
+/* The disk is a tmpfs in the mount namespace of a process that only sleeps. The
+ * node's directory is a link that reaches the disk through /proc. */
+void disk_create(const struct node *node, int size_mib) {
+    char *mount = text("mount -t tmpfs -o size=%dm none disk", size_mib);
+
+    if (shell("mkdir -p disk && unshare -rm %s 2>mount.log", mount) != 0)
+        test_skip("this system does not allow `unshare -rm mount`");
+    process_start("exec unshare -rm sh -ec '%s; ln -s /proc/$$/cwd/disk %s;"
+                  " exec sleep 600'",
+                  mount, node->name);
+    WAIT_UNTIL(access(node->name, F_OK) == 0);
+}
+
+void disk_leave(const struct node *node, size_t free_mib) {
+    struct statvfs disk;
+
+    assert_int_equal(statvfs(node->name, &disk), 0);
+    MUST("fallocate -l %zu $(mktemp %s/other.XXX)",
+         (size_t)(disk.f_bavail * disk.f_frsize) - free_mib * MIB, node->name);
 }
 
 void node_fault(const struct node *node, const char *fault, bool is_on) {
@@ -324,17 +380,14 @@ void node_fault(const struct node *node, const char *fault, bool is_on) {
 
 /* ---- The HTTP client */
 
-FILE *http_connect(int port) {
-    struct sockaddr_in address = loopback(port);
+FILE *http_connect(const struct node *node) {
+    struct sockaddr_in address = loopback(node->port);
     struct timeval patience = {.tv_sec = PATIENCE_MS / 1000};
     int on = 1;
     int fd = socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0);
 
-    for (int i = 0; i < sandbox.node_count; i++) {
-        const struct node *node = &sandbox.nodes[i];
-        if (node->port == port && node->host != NULL)
-            inet_pton(AF_INET, node->host, &address.sin_addr);
-    }
+    if (node->host != NULL)
+        inet_pton(AF_INET, node->host, &address.sin_addr);
     setsockopt(fd, SOL_SOCKET, SO_RCVTIMEO, &patience, sizeof patience);
     setsockopt(fd, SOL_SOCKET, SO_SNDTIMEO, &patience, sizeof patience);
     setsockopt(fd, IPPROTO_TCP, TCP_NODELAY, &on, sizeof on);
@@ -449,17 +502,30 @@ struct response http_receive(FILE *connection, bool is_head) {
     return response;
 }
 
-FILE *http_start(int port, const char *line, const char *headers,
+bool http_has_input(FILE *connection, int timeout_ms) {
+    struct pollfd input = {.fd = fileno(connection), .events = POLLIN};
+
+    return poll(&input, 1, timeout_ms) == 1;
+}
+
+FILE *http_start(const struct node *node, const char *line, const char *headers,
                  const char *body) {
-    FILE *connection = http_connect(port);
+    FILE *connection = http_connect(node);
 
     http_send(connection, line, headers, body, body != NULL ? strlen(body) : 0);
     return connection;
 }
 
-struct response http(int port, const char *line, const char *headers,
-                     const char *body) {
-    FILE *connection = http_start(port, line, headers, body);
+struct response http_finish(FILE *connection) {
+    struct response response = http_receive(connection, false);
+
+    fclose(connection);
+    return response;
+}
+
+struct response http(const struct node *node, const char *line,
+                     const char *headers, const char *body) {
+    FILE *connection = http_start(node, line, headers, body);
     bool is_head = strncmp(line, "HEAD ", 5) == 0;
     struct response response = http_receive(connection, is_head);
 
@@ -468,8 +534,8 @@ struct response http(int port, const char *line, const char *headers,
     return response;
 }
 
-int http_status(int port, const char *line, const char *body) {
-    struct response response = http(port, line, "", body);
+int http_status(const struct node *node, const char *line, const char *body) {
+    struct response response = http(node, line, "", body);
 
     response_free(response);
     return response.status;
@@ -480,9 +546,11 @@ void response_free(struct response response) {
     free(response.body);
 }
 
-struct response http_expect(int port, const char *line, const char *headers,
-                            const char *body, int status) {
-    struct response response = http(port, line, headers, body);
+/* ---- Requests that assert */
+
+struct response http_expect(const struct node *node, const char *line,
+                            const char *headers, const char *body, int status) {
+    struct response response = http(node, line, headers, body);
     bool is_head = strncmp(line, "HEAD ", 5) == 0;
 
     EXPECT(response.status == status, "expected %d for %.99s\n%sgot:\n%s%.200s",
@@ -496,24 +564,32 @@ struct response http_expect(int port, const char *line, const char *headers,
     return response;
 }
 
-void http_expect_body(int port, const char *target, const char *body) {
-    struct response response =
-        http_expect(port, text("GET %s", target), "", NULL, 200);
+void put(const struct node *node, const char *key, const char *value) {
+    char *line = text("%s %s", value != NULL ? "PUT" : "DELETE", key);
 
-    EXPECT(strcmp(response.body, body) == 0,
-           "%.99s is \"%.99s\", not \"%.99s\"", target, response.body, body);
-    response_free(response);
+    http_expect(node, line, "", value, 200);
 }
 
-int http_many(int port, const char *line, const char *headers, const char *body,
-              int count, int status) {
+void expect_read(const struct node *node, const char *key, const char *value) {
+    struct response got = http(node, text("GET %s", key), "", NULL);
+    bool is_right = got.status == 404;
+
+    if (value != NULL)
+        is_right = got.status == 200 && strcmp(got.body, value) == 0;
+    EXPECT(is_right, "GET %s on %s got %d \"%.200s\"", key, node->name,
+           got.status, got.body);
+    response_free(got);
+}
+
+int http_many(const struct node *node, const char *line, const char *headers,
+              const char *body, int count, int status) {
     FILE *connections[8];
     size_t len = body != NULL ? strlen(body) : 0;
     int sent = 0;
     int matches = 0;
 
     for (size_t i = 0; i < COUNT(connections); i++)
-        connections[i] = http_connect(port);
+        connections[i] = http_connect(node);
     while (sent < count && matches == sent) {
         size_t batch = 0;
 
@@ -540,15 +616,9 @@ int http_many(int port, const char *line, const char *headers, const char *body,
     return matches;
 }
 
-void http_expect_many(int port, const char *line, const char *body, int count,
-                      int status) {
-    assert_int_equal(http_many(port, line, "", body, count, status), count);
-}
-
-bool http_has_input(FILE *connection, int timeout_ms) {
-    struct pollfd input = {.fd = fileno(connection), .events = POLLIN};
-
-    return poll(&input, 1, timeout_ms) == 1;
+void http_expect_many(const struct node *node, const char *line,
+                      const char *body, int count, int status) {
+    assert_int_equal(http_many(node, line, "", body, count, status), count);
 }
 
 /* ---- Running the tests */

@@ -70,11 +70,13 @@ void test_skip(const char *reason);
             fail_msg("%s", text(__VA_ARGS__)); \
     } while (0)
 
-/* Evaluate the condition until it holds, and fail the test if it never does. */
-#define WAIT_UNTIL(condition)                                       \
-    for (int64_t give_up_at = now_ms() + PATIENCE_MS; !(condition); \
-         sleep_ms(5))                                               \
-    EXPECT(now_ms() < give_up_at, "timed out waiting until %s", #condition)
+/* Evaluate the condition until it holds, and fail the test if it never does.
+ * The pauses grow, so that a long wait leaves the processor to the nodes. */
+#define WAIT_UNTIL(condition)                            \
+    for (int64_t waiting_since = now_ms(); !(condition); \
+         sleep_ms(2 + (now_ms() - waiting_since) / 30))  \
+    EXPECT(now_ms() < waiting_since + PATIENCE_MS,       \
+           "timed out waiting until %s", #condition)
 
 /* ---- Helpers */
 
@@ -116,8 +118,10 @@ int process_wait(pid_t pid);
 /* Run a shell command, and return its exit code. */
 #define shell(...) process_wait(process_start(__VA_ARGS__))
 
-/* Run a shell command that must succeed. */
+/* Run a shell command that must succeed. output() returns what it prints. */
 #define MUST(...) assert_int_equal(shell(__VA_ARGS__), 0)
+#define output(...) \
+    (MUST("exec >output; %s", text(__VA_ARGS__)), file_read("output", NULL))
 
 /* ---- Nodes */
 
@@ -130,7 +134,7 @@ struct node {
     /* These are shell text, which a test may set before it starts the node. */
     const char *prefix;   /* Before the program: "env A=b", "unshare -r". */
     const char *flags;    /* After -name, -port and -dataPath. */
-    bool can_have_faults; /* Preload faults.c, so that node_fault() works. */
+    bool can_have_faults; /* Preload faults.c. It is true by default. */
 };
 
 /* Return a node that is not running yet. It lives until the test ends. The
@@ -141,12 +145,15 @@ struct node *node_new(const char *name);
 void node_spawn(struct node *node);
 void node_start(struct node *node);
 
-/* Start a node named "a" that can have faults, with these flags. */
+/* Start a node named "a" with these flags. */
 struct node *node_run(const char *flags);
 
 /* Wait until the node has ended, and return its exit code. A crash or a report
  * from a sanitizer fails the test. */
 int node_wait(struct node *node);
+
+/* Wait until a node exits with `code`, and with `part` in its last line. */
+void expect_exit(struct node *node, int code, const char *part);
 
 /* Send SIGTERM and expect exit code 0; send SIGKILL and wait for the end. */
 void node_stop(struct node *node);
@@ -155,6 +162,11 @@ void node_kill(struct node *node);
 /* Call node_kill() and then node_start(). */
 void node_restart(struct node *node);
 
+/* ---- Looking at a node */
+
+bool is_listening(const struct node *node);
+bool is_ready(const struct node *node);
+
 /* Return how often `part` occurs in the log of the node's latest process. The
  * logs of its earlier processes are in NAME.earlier.log. */
 int node_logged(const struct node *node, const char *part);
@@ -162,9 +174,27 @@ int node_logged(const struct node *node, const char *part);
 /* Return the value of the metric estoraje_NAME, which must exist. */
 double node_metric(const struct node *node, const char *name);
 
-/* Return "rchar" or "wchar": how many bytes the node has read or written, on
- * files and sockets. Skip the test if the kernel does not count them. */
-size_t node_io_bytes(const struct node *node, const char *counter);
+/* Return the number that follows `label` in the file /proc/PID/`file`. Skip the
+ * test if the kernel does not have that statistic. */
+size_t node_statistic(const struct node *node, const char *file,
+                      const char *label);
+
+/* Return whether one of a node's data logs contains `part`. node_log_with()
+ * waits until one does, and returns its path. */
+bool node_stores(const struct node *node, const char *part);
+char *node_log_with(const struct node *node, const char *part);
+
+/* ---- Faults */
+
+/* Change a byte of a value in a node's data log, and return the log's path. */
+char *node_damage(const struct node *node, const char *value);
+
+/* Give a node that has not started yet a disk of this size. The test is skipped
+ * if the system does not allow that. */
+void disk_create(const struct node *node, int size_mib);
+
+/* Let another program's file, NAME/other.*, take all but so much of it. */
+void disk_leave(const struct node *node, size_t free_mib);
 
 /* Switch one of the faults that faults.c lists on or off, at any time. */
 void node_fault(const struct node *node, const char *fault, bool is_on);
@@ -178,9 +208,8 @@ struct response {
     size_t len;
 };
 
-/* Connect to a port of 127.0.0.1, or of the host of the node that has this
- * port. Return NULL if that fails. */
-FILE *http_connect(int port);
+/* Return a new connection to a node, or NULL if it does not listen. */
+FILE *http_connect(const struct node *node);
 
 /* Send bytes as they are, and return whether all of them were sent. */
 bool http_write(FILE *connection, const void *data, size_t len);
@@ -194,15 +223,19 @@ bool http_send(FILE *connection, const char *line, const char *headers,
 /* Receive one response. `is_head` says that the request's method was HEAD. */
 struct response http_receive(FILE *connection, bool is_head);
 
-/* Send a request on a new connection. `body` is a string or NULL. http_start()
- * returns the connection, and http() the response. */
-FILE *http_start(int port, const char *line, const char *headers,
+/* Return whether a response begins to arrive within the time. */
+bool http_has_input(FILE *connection, int timeout_ms);
+
+/* Send a request on a new connection. `body` is a string or NULL. http_finish()
+ * receives the response and closes the connection. http() does both. */
+FILE *http_start(const struct node *node, const char *line, const char *headers,
                  const char *body);
-struct response http(int port, const char *line, const char *headers,
-                     const char *body);
+struct response http_finish(FILE *connection);
+struct response http(const struct node *node, const char *line,
+                     const char *headers, const char *body);
 
 /* The same without headers, and return only the status. */
-int http_status(int port, const char *line, const char *body);
+int http_status(const struct node *node, const char *line, const char *body);
 
 /* Return a copy of the value of a header, or "" if the response has none. */
 char *response_header(struct response response, const char *name);
@@ -213,24 +246,24 @@ void response_free(struct response response);
 /* Like http(), but fail the test unless the response has this status. An error
  * must also have one line of text, except that a key's 404 has none. Every
  * response must have "Cache-Control: no-cache". */
-struct response http_expect(int port, const char *line, const char *headers,
-                            const char *body, int status);
+struct response http_expect(const struct node *node, const char *line,
+                            const char *headers, const char *body, int status);
 
-/* Fail the test unless a read of the target, such as "/key", has this body. */
-void http_expect_body(int port, const char *target, const char *body);
+/* Fail the test unless the request succeeds. A key is written with its slash,
+ * as in "/key". A `value` of NULL stands for an absent key, so put() then
+ * deletes the key, and expect_read() wants 404. */
+void put(const struct node *node, const char *key, const char *value);
+void expect_read(const struct node *node, const char *key, const char *value);
 
 /* Make `count` requests, in batches that are pipelined on eight connections.
  * `line` is followed by 0, 1, 2 and so on. Return how many responses have the
  * status. The first batch that gets any other status is the last. */
 #define HTTP_BATCH 256
-int http_many(int port, const char *line, const char *headers, const char *body,
-              int count, int status);
+int http_many(const struct node *node, const char *line, const char *headers,
+              const char *body, int count, int status);
 
 /* The same without headers, and fail the test unless all have the status. */
-void http_expect_many(int port, const char *line, const char *body, int count,
-                      int status);
-
-/* Return whether a response begins to arrive within the time. */
-bool http_has_input(FILE *connection, int timeout_ms);
+void http_expect_many(const struct node *node, const char *line,
+                      const char *body, int count, int status);
 
 #endif

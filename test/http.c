@@ -43,8 +43,9 @@ static char *responses_receive(FILE *connection) {
 }
 
 /* Send the requests, in which ~ stands for NUL, in pieces of `piece` bytes. */
-static FILE *requests_send(int port, const char *requests, size_t piece) {
-    FILE *connection = http_connect(port);
+static FILE *requests_send(const struct node *node, const char *requests,
+                           size_t piece) {
+    FILE *connection = http_connect(node);
     char *bytes = strdup(requests);
     size_t len = strlen(requests);
 
@@ -73,12 +74,12 @@ static void expect_responses(FILE *connection, const char *requests,
 /* Expect each request to get the status, to store nothing, and to end its
  * connection although the client stays. The list ends with NULL. */
 static void expect_rejected(int status, const char *const *requests) {
-    int port = node_run("")->port;
+    struct node *node = node_run("");
 
     for (; *requests != NULL; requests++)
-        expect_responses(requests_send(port, *requests, MIB), *requests,
+        expect_responses(requests_send(node, *requests, MIB), *requests,
                          text("%d", status));
-    http_expect_body(port, "/?list", "");
+    expect_read(node, "/?list", "");
 }
 
 #define EXPECT_REJECTED(status, ...) \
@@ -244,18 +245,18 @@ static const struct {
 
 /* TCP may cut a request anywhere, so each one is also sent byte by byte. */
 TEST_CASE(requests_mean_the_same_in_one_piece_or_many) {
-    int port = node_run("-sync second")->port;
+    struct node *node = node_run("-sync second");
 
     for (size_t i = 0; i < 2 * COUNT(conversations); i++) {
         const char *requests = conversations[i / 2].requests;
         const char *responses = conversations[i / 2].responses;
-        FILE *connection = requests_send(port, requests, i % 2 == 0 ? MIB : 1);
+        FILE *connection = requests_send(node, requests, i % 2 == 0 ? MIB : 1);
         bool is_stored = requests[0] == 'P' && responses[0] == '2';
 
         shutdown(fileno(connection), SHUT_WR);
         expect_responses(connection, requests, responses);
-        http_expect(port, "GET /key", "", NULL, is_stored ? 200 : 404);
-        http_expect(port, "DELETE /key", "", NULL, 200);
+        http_expect(node, "GET /key", "", NULL, is_stored ? 200 : 404);
+        put(node, "/key", NULL);
     }
 }
 
@@ -272,7 +273,7 @@ static struct response expect_head(FILE *connection, const char *sent,
 
 /* A body after any of these responses would spoil the next status line. */
 TEST_CASE(responses_have_no_stray_bodies) {
-    FILE *c = http_connect(node_run("")->port);
+    FILE *c = http_connect(node_run(""));
 
     expect_head(c, GET "\r\n", " 404 ");
     char *etag = response_header(
@@ -294,15 +295,15 @@ TEST_CASE(responses_have_no_stray_bodies) {
 }
 
 TEST_CASE(only_an_acceptable_request_gets_100_continue) {
-    int port = node_run("")->port;
-    FILE *c = http_connect(port);
+    struct node *node = node_run("");
+    FILE *c = http_connect(node);
 
     expect_head(c, PUT CONTINUE LENGTH("1") "\r\n", " 100 ");
     expect_head(c, "1", " 200 ");
     expect_head(c, PUT CONTINUE LENGTH("16777217") "\r\n", " 413 ");
 
     /* HTTP/1.0 has no interim responses. */
-    expect_head(http_connect(port),
+    expect_head(http_connect(node),
                 "PUT /key HTTP/1.0\r\n" CONTINUE LENGTH("1") "\r\n1", " 200 ");
 }
 

@@ -23,8 +23,8 @@ __attribute__((constructor)) static void noise_create(void) {
 
 /* Store the first `len` bytes of the noise, and return the status. Like many
  * real clients, this one gives up if it cannot send the whole request. */
-static int upload(int port, const char *line, size_t len) {
-    FILE *connection = http_connect(port);
+static int upload(const struct node *node, const char *line, size_t len) {
+    FILE *connection = http_connect(node);
 
     assert_true(http_send(connection, line, "", noise, len));
     int status = http_receive(connection, false).status;
@@ -42,7 +42,7 @@ static void expect_noise(struct response response, size_t len) {
 
 TEST_CASE(values_have_up_to_16_mib) {
     struct node *node = node_run("");
-    FILE *chunked = http_start(node->port, "PUT /key", CHUNKED, NULL);
+    FILE *chunked = http_start(node, "PUT /key", CHUNKED, NULL);
 
     for (size_t at = 0; at < VALUE_MAX; at += 0x1000) {
         http_print(chunked, "1000\r\n");
@@ -51,26 +51,26 @@ TEST_CASE(values_have_up_to_16_mib) {
     }
     http_print(chunked, "0\r\n\r\n");
     assert_int_equal(http_receive(chunked, false).status, 200);
-    assert_int_equal(upload(node->port, "PUT /key", VALUE_MAX + 1), 413);
-    assert_int_equal(upload(node->port, "PUT /_ready", VALUE_MAX), 403);
+    assert_int_equal(upload(node, "PUT /key", VALUE_MAX + 1), 413);
+    assert_int_equal(upload(node, "PUT /_ready", VALUE_MAX), 403);
 
     node_restart(node);
-    expect_noise(http(node->port, "GET /key", "", NULL), VALUE_MAX);
+    expect_noise(http(node, "GET /key", "", NULL), VALUE_MAX);
 }
 
 /* The responses add up to 1 GB, so the node has to wait for the client. */
 TEST_CASE(unread_responses_hold_up_nobody_else) {
     enum { REQUESTS = 16000, VALUE_BYTES = 64000 };
     struct node *node = node_run("");
-    FILE *greedy = http_connect(node->port);
+    FILE *greedy = http_connect(node);
     const char *request = "GET /k HTTP/1.1\r\n\r\n";
 
-    assert_int_equal(upload(node->port, "PUT /k", VALUE_BYTES), 200);
+    assert_int_equal(upload(node, "PUT /k", VALUE_BYTES), 200);
     for (int i = 0; i < REQUESTS; i++)
         send(fileno(greedy), request, strlen(request), MSG_DONTWAIT);
     for (int i = 0; i < REQUESTS; i++)
-        assert_int_equal(http_status(node->port, "GET /x", NULL), 404);
-    assert_in_range(node_io_bytes(node, "rchar"), 0, 512 * MIB);
+        assert_int_equal(http_status(node, "GET /x", NULL), 404);
+    assert_in_range(node_statistic(node, "io", "rchar:"), 0, 512 * MIB);
     for (int i = 0; i < 500; i++)
         expect_noise(http_receive(greedy, false), VALUE_BYTES);
 }
@@ -83,12 +83,12 @@ TEST_CASE(stalled_clients_are_disconnected_after_a_minute) {
     FILE *stalled[COUNT(beginnings)];
     struct node *node = node_run("");
 
-    assert_int_equal(upload(node->port, "PUT /large", VALUE_MAX), 200);
-    FILE *reader = http_start(node->port, "GET /large", "", NULL);
-    FILE *slow = http_start(node->port, "PUT /slow", CHUNKED, NULL);
+    assert_int_equal(upload(node, "PUT /large", VALUE_MAX), 200);
+    FILE *reader = http_start(node, "GET /large", "", NULL);
+    FILE *slow = http_start(node, "PUT /slow", CHUNKED, NULL);
     assert_true(http_has_input(reader, PATIENCE_MS));
     for (size_t i = 0; i < COUNT(stalled); i++) {
-        stalled[i] = http_connect(node->port);
+        stalled[i] = http_connect(node);
         http_print(stalled[i], beginnings[i]);
     }
 
@@ -111,7 +111,7 @@ TEST_CASE(stalled_clients_are_disconnected_after_a_minute) {
     /* The limit is on a pause, not on the time that a request takes. */
     http_print(slow, "0\r\n\r\n");
     assert_int_equal(http_receive(slow, false).status, 200);
-    http_expect(node->port, "GET /key", "", NULL, 404);
+    expect_read(node, "/key", NULL);
 }
 
 /* These uploads need more memory than a node may use, so the last one waits. */
@@ -121,16 +121,15 @@ TEST_CASE(upload_may_wait_for_its_turn_while_small_values_pass) {
     FILE **last = &uploads[COUNT(uploads) - 1];
     size_t sent = 300000;
 
-    assert_int_equal(upload(node->port, "PUT /large", MIB), 200);
+    assert_int_equal(upload(node, "PUT /large", MIB), 200);
     for (FILE **u = uploads; u <= last; u++) {
-        *u = http_start(node->port, "PUT /key", "Content-Length: 16777216\r\n",
-                        NULL);
+        *u = http_start(node, "PUT /key", "Content-Length: 16777216\r\n", NULL);
         assert_true(http_write(*u, noise, sent));
     }
-    assert_int_equal(upload(node->port, "PUT /small", 65536), 200);
-    expect_noise(http(node->port, "GET /small", "", NULL), 65536);
+    assert_int_equal(upload(node, "PUT /small", 65536), 200);
+    expect_noise(http(node, "GET /small", "", NULL), 65536);
 
-    FILE *reader = http_start(node->port, "GET /large", "", NULL);
+    FILE *reader = http_start(node, "GET /large", "", NULL);
     node_fault(node, "fast-clock", true);
     for (int64_t end = now_ms() + 2 * MINUTE_MS; now_ms() < end; sent++) {
         for (FILE **u = uploads; u <= last; u++)
@@ -148,7 +147,7 @@ TEST_CASE(upload_may_wait_for_its_turn_while_small_values_pass) {
         fclose(*u);
     assert_true(http_write(*last, noise + sent, VALUE_MAX - sent));
     assert_int_equal(http_receive(*last, false).status, 200);
-    expect_noise(http(node->port, "GET /key", "", NULL), VALUE_MAX);
+    expect_noise(http(node, "GET /key", "", NULL), VALUE_MAX);
 }
 
 TEST_CASE(request_that_cannot_finish_fails_after_five_seconds) {
@@ -156,7 +155,7 @@ TEST_CASE(request_that_cannot_finish_fails_after_five_seconds) {
 
     node_fault(node, "hanging-sync", true);
     int64_t sent_at = now_ms();
-    struct response failure = http(node->port, "PUT /key", "", "1");
+    struct response failure = http(node, "PUT /key", "", "1");
     assert_in_range(now_ms() - sent_at, 4900, 8000);
     assert_in_range(failure.status, 503, 504);
     assert_true(is_one_line(failure.body));
@@ -165,7 +164,7 @@ TEST_CASE(request_that_cannot_finish_fails_after_five_seconds) {
     node_fault(node, "hanging-sync", false);
     node_restart(node);
     if (failure.status == 503)
-        http_expect(node->port, "GET /key", "", NULL, 404);
+        expect_read(node, "/key", NULL);
 }
 
 /* The clients beyond the limit may have to wait or be turned away, but must not
@@ -176,19 +175,19 @@ TEST_CASE(too_many_clients_do_no_harm) {
 
     node->prefix = "sh -c 'ulimit -n 512 && exec \"$@\"' sh";
     node_start(node);
-    FILE *early = http_connect(node->port);
+    FILE *early = http_connect(node);
     http_send(early, "PUT /key", "", noise, VALUE_MAX);
     assert_int_equal(http_receive(early, false).status, 200);
     for (size_t i = 0; i < COUNT(clients); i++)
-        clients[i] = http_start(node->port, text("PUT /%zu", i), "", "1");
+        clients[i] = http_start(node, text("PUT /%zu", i), "", "1");
     assert_int_equal(http_receive(clients[0], false).status, 200);
-    WAIT_UNTIL(http_status(node->port, "GET /_health", NULL) == 200);
+    WAIT_UNTIL(http_status(node, "GET /_health", NULL) == 200);
     http_send(early, "DELETE /key", "", NULL, 0);
     WAIT_UNTIL(shell("[ $(cat a/*.log | wc -c) -lt %zu ]", MIB) == 0);
 
     for (size_t i = 0; i < COUNT(clients); i++)
         fclose(clients[i]);
-    WAIT_UNTIL(http_status(node->port, "GET /0", NULL) == 200);
+    WAIT_UNTIL(http_status(node, "GET /0", NULL) == 200);
 }
 
 /* Three chunks make a buffer large, although their sum is not. If so many
@@ -199,15 +198,15 @@ TEST_CASE(chunked_uploads_do_not_wait_for_each_other_forever) {
     FILE *uploads[800];
 
     for (size_t i = 0; i < COUNT(uploads); i++)
-        uploads[i] = http_start(node->port, "PUT /key", CHUNKED, NULL);
+        uploads[i] = http_start(node, "PUT /key", CHUNKED, NULL);
     for (int round = 0; round < 4; round++) {
         for (size_t i = 0; i < COUNT(uploads); i++)
             http_print(uploads[i], chunk);
-        http_expect(node->port, "GET /_health", "", NULL, 200);
+        http_expect(node, "GET /_health", "", NULL, 200);
     }
     for (size_t i = 0; i < COUNT(uploads); i++)
         fclose(uploads[i]);
-    assert_int_equal(upload(node->port, "PUT /large", MIB), 200);
+    assert_int_equal(upload(node, "PUT /large", MIB), 200);
 }
 
 /* A listing that finds no key sends nothing, and so cannot learn that its
@@ -216,12 +215,12 @@ TEST_CASE(chunked_uploads_do_not_wait_for_each_other_forever) {
 TEST_CASE(silent_listing_ends_if_its_client_may_have_gone) {
     struct node *node = node_run("");
 
-    http_expect(node->port, "PUT /key", "", "value", 200);
+    put(node, "/key", "value");
     node_fault(node, "hanging-read", true);
     kill(node->pid, SIGSTOP);
-    FILE *listing = http_start(node->port, "GET /?list&prefix=none", "", NULL);
+    FILE *listing = http_start(node, "GET /?list&prefix=none", "", NULL);
     shutdown(fileno(listing), SHUT_WR);
-    http_start(node->port, "GET /key", "", NULL);
+    http_start(node, "GET /key", "", NULL);
     kill(node->pid, SIGCONT);
 
     WAIT_UNTIL(access("a.hanging-read.met", F_OK) == 0);

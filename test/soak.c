@@ -131,7 +131,7 @@ static struct response request(const char *method, int id, const char *headers,
     int index = node_acquire();
     const struct node *node = node_named((char)('a' + index));
     int64_t sent_at = now_ms();
-    struct response got = http(node->port, line, headers, body);
+    struct response got = http(node, line, headers, body);
     bool is_read = strcmp(method, "GET") == 0;
     bool is_error = got.status != 200 && !(is_read && got.status == 404);
 
@@ -487,8 +487,8 @@ static void cluster_check(void) {
     for (int i = 0; i < lasting_count; i++)
         if (lasting[i].current != 0)
             present_count++;
-    http_expect_body(a->port, "/?list&prefix=passing/", "");
-    char *keys = http_expect(a->port, "GET /?list", "", NULL, 200).body;
+    expect_read(a, "/?list&prefix=passing/", "");
+    char *keys = http_expect(a, "GET /?list", "", NULL, 200).body;
     assert_int_equal(occurrences(keys, "\n"), present_count);
     for (char name = 'a'; name < 'a' + NODES; name++)
         if (node_named(name)->pid != 0)
