@@ -1,12 +1,10 @@
 #!/bin/sh
-# Measure estoraje with wrk, and print tables in Markdown. README.md in this
+# Measure estoraje with wrk, and print a table in Markdown. README.md in this
 # directory explains the method.
 #
 # Usage: make bench [SETTING=VALUE...]
 #
 #   CASES     the functions case_* to run; the default is 'requests pause'
-#   URL       http://HOST:PORT of a running cluster, or several with spaces
-#             between them. The script writes and then deletes keys bench-*.
 #   ESTORAJE  the executable to measure
 #   ROUNDS    how often each figure is measured; 5
 #   DURATION  the seconds per run; 2
@@ -17,7 +15,7 @@ set -eu
 export LC_ALL=C
 cd "$(dirname "$0")/.."
 
-: "${CASES:=requests pause}" "${URL:=}" "${ESTORAJE:=./estoraje}" "${ROUNDS:=5}"
+: "${CASES:=requests pause}" "${ESTORAJE:=./estoraje}" "${ROUNDS:=5}"
 : "${DURATION:=2}" "${PORT:=21000}" "${DIR:=build}"
 TIMEOUT=600 # We give up on a step after so many seconds.
 KIB=1024
@@ -34,20 +32,11 @@ begin() {
     stop_all
 }
 
-# record ROW FIGURE [TABLE]
-record() { echo "$1|$column|$2" >>"$dir/${3:-results}"; }
+# record ROW FIGURE
+record() { echo "$1|$column|$2" >>"$dir/results"; }
 
-# measure ROW MODE CONNECTIONS [COMMAND]
-measure() {
-    row=$1
-    shift
-    run "$@"
-    record "$row" "$rate"
-    record "$row" "$p99" latencies
-}
-
-# distinct TABLE FIELD: Print a field's values in the order of their first use.
-distinct() { cut -d '|' -f "$2" "$dir/$1" | awk '!seen[$0]++'; }
+# distinct FIELD: Print a field's values in the order of their first use.
+distinct() { cut -d '|' -f "$1" "$dir/results" | awk '!seen[$0]++'; }
 
 # Print the median and the range of the figures in the input, with three digits.
 print_cell() {
@@ -61,16 +50,14 @@ print_cell() {
         }'
 }
 
-# print_table TABLE TITLE
 print_table() {
-    [ -e "$dir/$1" ] || return 0
-    printf '\n| %s |' "$2"
-    distinct "$1" 2 | sed 's/.*/ & |/' | tr -d '\n'
-    printf '\n| --- |%s\n' "$(distinct "$1" 2 | sed 's/.*/ ---: |/' | tr -d '\n')"
-    distinct "$1" 1 | while read -r row; do
+    printf '\n| Median (range) |'
+    distinct 2 | sed 's/.*/ & |/' | tr -d '\n'
+    printf '\n| --- |%s\n' "$(distinct 2 | sed 's/.*/ ---: |/' | tr -d '\n')"
+    distinct 1 | while read -r row; do
         printf '| %s |' "$row"
-        distinct "$1" 2 | while read -r column; do
-            grep -F "$row|$column|" "$dir/$1" | print_cell
+        distinct 2 | while read -r column; do
+            grep -F "$row|$column|" "$dir/results" | print_cell
         done
         echo
     done
@@ -113,16 +100,6 @@ case_requests() {
     measure_etcd '1 member'
     measure_estoraje '3 nodes'
     measure_etcd '3 members'
-}
-
-case_url() {
-    begin "${URL%% *}"
-    urls=$(echo "$URL" | sed -E 's,/( |$),\1,g')
-    http "${urls%% *}/_ready" >/dev/null || fail "${urls%% *} is not ready"
-    measure_small
-    check
-    [ "$round" != "$ROUNDS" ] ||
-        http --parallel -X DELETE "${urls%% *}/bench-[00000001-$keys]" 2>/dev/null
 }
 
 # ---- What a client notices when one server of three fails.
@@ -236,11 +213,7 @@ case_join() {
 
 # ---- Check the settings, and run the rounds.
 
-for setting in "ROUNDS=$ROUNDS" "DURATION=$DURATION" "PORT=$PORT"; do
-    expr "$setting" : '[A-Z]*=[1-9][0-9]*$' >/dev/null ||
-        fail "$setting is not a positive whole number"
-done
-if [ -n "$URL" ]; then CASES=url; else check_ports; fi
+check_ports
 for case_name in $CASES; do
     command -v "case_$case_name" >/dev/null ||
         fail "there is no case $case_name; see bench/README.md"
@@ -263,5 +236,4 @@ echo "$(nproc) CPUs ($(grep -Po -m 1 'model name\s*: \K.*' /proc/cpuinfo))," \
     "$(awk '/^MemTotal/ { printf "%.0f", $2 / 2^20 }' /proc/meminfo) GiB," \
     "$(uname -sm), $(df --output=fstype "$dir" | tail -n 1);" \
     "$ROUNDS rounds with runs of $DURATION s"
-print_table latencies 'p99 in ms' | sed 's,/s\,,\,,'
-print_table results 'Median (range)'
+print_table

@@ -7,7 +7,7 @@
 -- and the total size. The mode "check" compares every byte.
 --
 -- The script exits with 1 after any error. Otherwise, its last line of output
--- has the requests per second, the p99 in milliseconds, and the requests in all.
+-- has the requests per second, and the requests in all.
 
 local function fail(message)
     print(message)
@@ -35,25 +35,12 @@ local function put_new(key)
 end
 
 -- etcd wants base64, in which any four letters or digits stand for three bytes.
-local etcd_value = string.rep("dnZ2", 341) .. "dg==" -- This is 1 KiB.
-local function json_key(key) return ('{"key":"%020d"}'):format(key) end
-local function json_pair(key)
-    return ('{"key":"%020d","value":"%s"}'):format(key, etcd_value)
+local etcd_value = ',"value":"' .. string.rep("dnZ2", 341) .. 'dg=="' -- This is 1 KiB.
+local function etcd(op, key, rest)
+    return format("POST", "/v3/kv/" .. op, ('{"key":"%020d"%s}'):format(key, rest))
 end
-
-local function etcd(op, body) return format("POST", "/v3/kv/" .. op, body) end
-local function etcd_get(key) return etcd("range", json_key(key)) end
-local function etcd_put(key) return etcd("put", json_pair(key)) end
-
--- etcd is filled much sooner if each transaction writes a group of keys.
-local GROUP = 100
-local function etcd_put_group(group)
-    local puts = {}
-    for key = (group - 1) * GROUP + 1, group * GROUP do
-        table.insert(puts, '{"requestPut":' .. json_pair(key) .. "}")
-    end
-    return etcd("txn", '{"success":[' .. table.concat(puts, ",") .. "]}")
-end
+local function etcd_get(key) return etcd("range", key, "") end
+local function etcd_put(key) return etcd("put", key, etcd_value) end
 
 local function at_random(make_request)
     function request() return make_request(math.random(key_count)) end
@@ -104,7 +91,7 @@ local MODES = {
     check = { check },
     etcd_GET = { at_random, etcd_get, reads_values = true },
     etcd_PUT = { at_random, etcd_put },
-    etcd_fill = { once_each, etcd_put_group, group = GROUP },
+    etcd_fill = { once_each, etcd_put },
 }
 
 -- wrk calls setup() and done() in one Lua state, and init() in each thread's.
@@ -116,22 +103,17 @@ function setup(thread)
 end
 
 function init(args)
-    url_count = #args - 3
-    local url = args[4 + thread_index % url_count]
-    local host, port = url:match("^http://%[?([^/]-)%]?:(%d+)$")
-    if not host then fail(url .. " is not of the form http://HOST:PORT") end
-    if url_count > 1 then wrk.thread.addr = wrk.lookup(host, port)[1] end
+    local url = args[4 + thread_index % (#args - 3)]
+    wrk.thread.addr = wrk.lookup(url:match("^http://(.*):(%d+)$"))[1]
 
     mode_name, key_count = args[1], tonumber(args[2])
     padding = string.rep("v", args[3] - #path_of(1))
     math.randomseed(os.time() + thread_index)
-    local mode = MODES[mode_name]
-    local send, make_request = unpack(mode)
-    key_count = math.ceil(key_count / (mode.group or 1))
+    local send, make_request = unpack(MODES[mode_name])
     send(make_request)
 end
 
-function done(summary, latency)
+function done(summary)
     local mode, requests = MODES[threads[1]:get("mode_name")], summary.requests
     local has_values = summary.bytes >= requests * #threads[1]:get("padding")
 
@@ -141,5 +123,5 @@ function done(summary, latency)
     if mode[1] == once_each then fail("not all keys were written in time") end
     if requests == 0 then fail("no response came") end
     if mode.reads_values and not has_values then fail("values are missing") end
-    print(requests / summary.duration * 1e6, latency:percentile(99) / 1000, requests)
+    print(requests / summary.duration * 1e6 .. " " .. requests)
 end

@@ -162,15 +162,17 @@ check() {
     finish wrk
 }
 
-# run MODE CONNECTIONS [COMMAND]: Run wrk once, and the command meanwhile. Each
-# URL gets a thread, if there are enough connections. Set $rate, $p99 and $requests.
-run() {
+# measure ROW MODE CONNECTIONS [COMMAND]
+# Run wrk once, and the command meanwhile. Record the rate, and set $requests.
+# Each URL gets a thread, if there are enough connections.
+measure() {
     threads=$(echo "$urls" | wc -w)
-    launch_wrk "$1" "$2" "$DURATION" $((threads < $2 ? threads : $2))
-    [ $# = 2 ] || "$3"
+    launch_wrk "$2" "$3" "$DURATION" $((threads < $3 ? threads : $3))
+    [ $# = 3 ] || "$4"
     finish wrk
-    tail -n 1 "$dir/wrk.out" >"$dir/result"
-    read -r rate p99 requests <"$dir/result"
+    figures=$(tail -n 1 "$dir/wrk.out")
+    requests=${figures#* }
+    record "$1" "${figures% *}"
 }
 
 # Remove the nodes' logs from the page cache. They must have been synced.
