@@ -181,9 +181,10 @@ int sim_fsync(int fd) {
     struct file *file = descriptor_get(fd)->file;
     int64_t ready_at = MAX(disk->hung_until, now);
 
-    bool is_worker = this_fiber != this_machine->process.event_loop;
-    if (is_worker && now < disk->copy_hung_until &&
-        file == entry_named(disk, "compacting")->cached)
+    /* A slow compaction gets stuck at any of its slices. */
+    bool is_slice = this_fiber != this_machine->process.event_loop &&
+                    file == entry_named(disk, "compacting")->cached;
+    if (is_slice && now < disk->copy_hung_until && one_in(3))
         ready_at = MAX(ready_at, disk->copy_hung_until);
     sleep_for(ready_at - now + random_time(settings.sync_delay / 2));
 

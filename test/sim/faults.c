@@ -131,8 +131,10 @@ static void hang_disk(struct fault f) {
     f.m->disk.hung_until = f.until;
 }
 
+/* Most slow compactions outlast the other faults; see direct(). */
 static void slow_compaction(struct fault f) {
-    f.m->disk.copy_hung_until = one_in(4) ? f.until : settings.faults_until;
+    f.m->disk.copy_hung_until =
+        one_in(4) ? f.until : settings.faults_until + 5 * SECOND;
 }
 
 /* The server's reserve is 64 MiB, and it uses half of that for late stores. */
@@ -265,8 +267,7 @@ static const struct kind {
     KIND(remove_node, false),  KIND(detour, true),
 };
 
-static struct fiber
-    *injector; /* It is set while it waits for the next fault. */
+static struct fiber *injector; /* Set while it waits for the next fault. */
 static struct machine *target;
 
 /* Perhaps let the next fault come right now, because something delicate is
@@ -311,9 +312,11 @@ static void inject(const struct kind *kind) {
 static const char *const mixes[] = {
     "leap clog_link",
     "leap slow_compaction",
+    "slow_compaction",
     "detour",
     "add_node remove_node split isolate cut_power",
     "add_node remove_node cut_link cut_from_etcd",
+    "replace_node remove_node freeze",
     "cut_all_power hang_disk delay",
     "reset delay cut_one_way freeze",
 };

@@ -58,13 +58,21 @@ static void *direct(void *unused) {
     clients_await();
     history_check();
 
-    /* A request whose client has given up may still be on its way. */
-    sleep_for(settings.faults_until + 6 * SECOND - now);
+    /* A request whose client has given up may still be on its way. Meanwhile,
+     * half of the runs let a grace period pass before slow compactions end. No
+     * further compaction may then wipe out what those have written. */
+    sleep_for(settings.faults_until + 3 * SECOND - now);
+    if (one_in(2)) {
+        leaped_time += 400 * SECOND;
+        tuning.garbage_bytes = 1 << 20;
+    }
+    sleep_for(3 * SECOND);
 
-    /* A restart shows what the logs really hold, and finds any corruption. */
-    bool restarts_all = one_in(2);
+    /* A restart shows what the logs really hold, and finds any corruption. If
+     * all nodes restart, old tombstones in their logs may hide a mistake. */
+    int restart_percent = (int)PICK(0, 40, 100);
     FOR_EACH_MACHINE(m)
-        if (restarts_all || m->disk.is_corrupt)
+        if (random_below(100) < restart_percent || m->disk.is_corrupt)
             process_kill(m, false);
     operator_settle();
     operator_check_records();

@@ -44,13 +44,17 @@ for name in $names; do
     directory=build/mutants/$name
     mkdir -p "$directory"
     "$0" --plant "$name" "$directory/estoraje.c" >/dev/null || exit 1
-    test/sim/build.sh "$directory/estoraje.c" "$directory" -O1 -DNDEBUG || exit 1
+    test/sim/build.sh "$directory/estoraje.c" "$directory" -O1 -DNDEBUG \
+        -fsanitize=shift -fno-sanitize-recover || exit 1
     story=$(grep -lx "> without $name" test/stories/*.txt | head -n 1)
     [ -z "$story" ] || test/sim/story.sh "$1" print "$story" >/dev/null || story=
-    RUNS=${RUNS:-3000} FAILURES=1 "$1" "$directory/server.so" >"$directory/output"
+    RUNS=${RUNS:-3000} FAILURES=1 "$1" "$directory/server.so" >"$directory/output" 2>&1
 
-    # A crash would show nothing about the simulation's checks.
+    # A crash would show nothing about the simulation's checks, unless it is
+    # UBSan that has ended the run.
     verdict=$(grep '^SEED=' "$directory/output" | grep -v crashed)
+    ! grep -q 'runtime error' "$directory/output" ||
+        verdict="$(grep -o '^SEED=[0-9]*' "$directory/output"): undefined behaviour"
     [ -n "$story$verdict" ] || missed=$((missed + 1))
     printf '%-21s %-5.2s %.52s\n' "$name" "${story##*/}" "${verdict:-not found}"
 done
