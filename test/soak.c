@@ -333,9 +333,7 @@ static void event_cause(enum event event, struct node *node) {
         node_kill(node);
         node_begin(node, event == REPLACE);
         break;
-    case JOIN:
-        node_begin(node, true);
-        break;
+    case JOIN: node_begin(node, true); break;
     case FREEZE:
         node_fail(node, SIGSTOP);
         kill(node->pid, SIGCONT);
