@@ -9,8 +9,8 @@
 
 #define PAGE_BYTES 64 /* Pages are tiny, so that records span several. */
 
-/* Where things are in a log's title, and in the first line of a record. */
-enum { SYNCED_AT = 31, TITLE_BYTES = 57 };
+/* Where things are in a log's header, and in the first line of a record. */
+enum { SYNCED_AT = 31, HEADER_BYTES = 57 };
 enum { VERSION_TO_DASH = 16, DASH_TO_KEY = 27 };
 
 struct contents {
@@ -150,7 +150,7 @@ ssize_t sim_pwrite(int fd, const void *data, size_t len, off_t offset) {
     if (end > c->size)
         contents_resize(c, end);
     memcpy(c->bytes + start, data, end - start);
-    if (!settings.syncs_always && start >= TITLE_BYTES)
+    if (!settings.syncs_always && start >= HEADER_BYTES)
         report_records(this_machine, c, start);
     return (ssize_t)(end - start);
 }
@@ -169,7 +169,7 @@ void disk_sync_names(struct machine *m) {
         bool is_new = e->cached != NULL && e->cached != e->durable;
 
         if (is_new && strstr(e->name, ".log") != NULL)
-            report_records(m, &e->cached->durable, TITLE_BYTES);
+            report_records(m, &e->cached->durable, HEADER_BYTES);
         e->durable = e->cached;
     }
 }
@@ -194,7 +194,7 @@ int sim_fsync(int fd) {
         contents_copy(&file->durable, &file->cached);
     FOR_EACH_ENTRY(e, disk)
         if (file != NULL && e->durable == file && strstr(e->name, ".log"))
-            report_records(this_machine, &file->durable, TITLE_BYTES);
+            report_records(this_machine, &file->durable, HEADER_BYTES);
     sleep_for(random_time(settings.sync_delay / 2));
     return 0;
 }
@@ -238,7 +238,7 @@ void disk_lose_power(struct disk *disk) {
 }
 
 /* Delete a log of a member, or flip a bit in it. The contract does not promise
- * to notice damage to the last seconds, so we spare what the title on the disk
+ * to notice damage to the last seconds, so we spare what the header on the disk
  * does not cover yet. Return false if there is nothing to damage. */
 bool disk_damage_log(struct disk *disk, bool deletes) {
     char name[16];
