@@ -295,10 +295,10 @@ TEST_CASE(keys_expire_while_the_node_is_down) {
     struct node *node = node_run("");
 
     put(node, "/sooner", "1");
-    http_expect(node, "PUT /sooner", TTL("3000"), "2", 200);
+    http_expect(node, "PUT /sooner", TTL("60"), "2", 200);
     http_expect(node, "PUT /later", TTL("7200"), "3", 200);
     node_kill(node);
-    node_fault(node, "future-clock", true);
+    node_fault(node, "wrong-clock", true);
     node_start(node);
     expect_read(node, "/sooner", NULL);
     expect_read(node, "/?list", "later\n");

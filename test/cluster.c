@@ -151,25 +151,13 @@ void cluster_kill(const char *names) {
         node_kill(node_named(*name));
 }
 
-/* faults.c reads the file time-passed. Each step is too short for a link to
- * time out, and a request after it wakes each node. So a busy machine just
- * makes the time pass more slowly. */
-void cluster_pass_time(int seconds) {
-    enum { STEP_MS = 15 };
-    char *names = running_names();
-    FILE *passed = fopen("time-passed", "a");
-
-    for (int i = 0; i < seconds; i++) {
-        fputc('.', passed);
-        fflush(passed);
-        for (const char *name = names; *name != '\0'; name++)
-            http_expect(node_named(*name), "GET /_health", "", NULL, 200);
-        sleep_ms(STEP_MS);
-    }
-    fclose(passed);
-}
-
 /* ---- Looking at a node */
+
+bool is_unready_with(const struct node *node, const char *part) {
+    struct response response = http(node, "GET /_ready", "", NULL);
+
+    return response.status == 503 && strstr(response.body, part) != NULL;
+}
 
 char *json_get(const struct node *asked, const char *path) {
     char *json = http(asked, text("GET %s", path), "", NULL).body;

@@ -67,11 +67,10 @@ void cluster_signal(const char *names, int signal_number);
 /* Kill the nodes at one moment, so that none sees the end of another. */
 void cluster_kill(const char *names);
 
-/* Advance both clocks of all nodes by `seconds`, in a fraction of that time.
- * Requests time out sooner too, so no load may be running. */
-void cluster_pass_time(int seconds);
-
 /* ---- Looking at a node */
+
+/* Return whether /_ready says 503, with a reason that contains `part`. */
+bool is_unready_with(const struct node *node, const char *part);
 
 /* Return the body of a response to GET without its spaces and newlines. */
 char *json_get(const struct node *asked, const char *path);

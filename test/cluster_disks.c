@@ -183,19 +183,13 @@ TEST_CASE(node_has_no_vote_on_what_it_has_lost) {
     }
 }
 
-static bool advises_accept_loss(const struct node *node) {
-    struct response response = http(node, "GET /_ready", "", NULL);
-
-    return response.status == 503 && strstr(response.body, "accept-loss") &&
-           node_logged(node, "accept-loss") > 0;
-}
-
 /* Empty the directories of some nodes, and wait until b asks for help. */
 static void lose_directories(const char *names) {
     cluster_kill(names);
     MUST("rm [%s]/*.log", names);
     cluster_spawn(names);
-    WAIT_UNTIL(advises_accept_loss(b));
+    WAIT_UNTIL(is_unready_with(b, "accept-loss"));
+    WAIT_UNTIL(node_logged(b, "accept-loss") > 0);
 }
 
 TEST_CASE(lost_majority_needs_accept_loss_each_time) {
@@ -218,7 +212,7 @@ TEST_CASE(lost_majority_needs_accept_loss_each_time) {
     /* The old file does not cover this loss. One new file is enough. */
     lose_directories("abc");
     sleep_ms(MOMENT_MS);
-    assert_true(advises_accept_loss(b));
+    assert_true(is_unready_with(b, "accept-loss"));
     MUST("touch c/accept-loss");
     cluster_settle();
     batch_expect_listed(a, (struct batch){.prefix = "/"});

@@ -86,7 +86,7 @@ TEST_CASE(etcd_that_refuses_writes_is_logged_once) {
          etcd.port);
     node_spawn(a);
     WAIT_UNTIL(node_logged(a, "cannot use etcd") > 0);
-    cluster_pass_time(30);
+    pass_time(30);
     assert_int_equal(node_logged(a, "etcd is back"), 0);
 
     etcdctl("alarm disarm");

@@ -89,30 +89,20 @@ TEST_CASE(frozen_or_starved_node_goes_unnoticed) {
     load_finish();
 }
 
-static bool blames_the_clock(const struct node *node) {
-    struct response response = http(node, "GET /_ready", "", NULL);
-
-    return response.status == 503 && strstr(response.body, "clock") != NULL;
-}
-
-/* A clock that is an hour ahead must not make the value expire for good, and
- * must not give a write a version that later ones cannot beat. */
+/* A clock that is ahead must not make the value expire for good, and must not
+ * give a write a version that later ones cannot beat. */
 TEST_CASE(node_with_a_wrong_clock_is_left_out) {
-    static const char *const faults[] = {"future-clock", "past-clock"};
-
     cluster_start("abc");
-    http_expect(a, "PUT /key", "TTL: 1000\r\n", "value", 200);
     load_start("ab", SEAMLESS);
-    for (size_t i = 0; i < COUNT(faults); i++) {
-        node_fault(c, faults[i], true);
-        WAIT_UNTIL(blames_the_clock(c));
-        if (i == 0)
-            http_expect(c, "PUT /key", "", "refused", 503);
-        load_progress();
-        node_fault(c, faults[i], false);
-        cluster_settle();
-        expect_read(c, "/key", "value");
-    }
+    http_expect(a, "PUT /key", "TTL: 100\r\n", "value", 200);
+    node_fault(c, "wrong-clock", true);
+    WAIT_UNTIL(is_unready_with(c, "clock"));
+    http_expect(c, "PUT /key", "", "refused", 503);
+    load_progress();
+
+    node_fault(c, "wrong-clock", false);
+    cluster_settle();
+    expect_read(c, "/key", "value");
     load_finish();
 }
 

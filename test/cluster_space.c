@@ -31,18 +31,10 @@ static bool stays_idle(const char *names) {
     char *disks = disks_describe(names);
     size_t bytes = bytes_read(names);
 
-    cluster_pass_time(MINUTE);
+    pass_time(MINUTE);
     return bytes_read(names) - bytes < MIB &&
            strcmp(disks_describe(names), disks) == 0;
 }
-
-/* Let time pass until the condition holds. Fail if that takes too long. */
-#define WITHIN_MINUTES(minutes, condition)                               \
-    for (int seconds = 0; !(condition); seconds += 5) {                  \
-        EXPECT(seconds < MINUTE * (minutes), "%d minutes later, not %s", \
-               minutes, #condition);                                     \
-        cluster_pass_time(5);                                            \
-    }
 
 /* ---- Garbage and tombstones */
 
@@ -78,7 +70,7 @@ TEST_CASE(space_comes_back_and_deleted_keys_do_not) {
                 200);
     WITHIN_MINUTES(5, has_at_most(a, MIB) && has_at_most(b, MIB));
     WAIT_UNTIL(stays_idle("ab"));
-    cluster_pass_time(6 * MINUTE);
+    pass_time(6 * MINUTE);
 
     cluster_add("c");
     WITHIN_MINUTES(10, all_have_keys(kept.count));
@@ -124,7 +116,7 @@ TEST_CASE(one_full_disk_goes_unnoticed) {
 
     WAIT_UNTIL(stays_idle("abc"));
     disk_free(c);
-    cluster_pass_time(MINUTE);
+    pass_time(MINUTE);
     batch_await(c, missed);
     assert_int_equal(node_logged(c, "full"), 1);
     assert_int_equal(node_logged(c, "room"), 1);

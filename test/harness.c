@@ -378,6 +378,25 @@ void node_fault(const struct node *node, const char *fault, bool is_on) {
         unlink(marker);
 }
 
+/* faults.c reads the file time-passed. Each step is too short for a link to
+ * time out, and a request after it wakes each node. So a busy machine just
+ * makes the time pass more slowly. */
+void pass_time(int seconds) {
+    enum { STEP_MS = 15 };
+    FILE *passed = fopen("time-passed", "a");
+
+    for (int second = 0; second < seconds; second++) {
+        fputc('.', passed);
+        fflush(passed);
+        for (int i = 0; i < sandbox.node_count; i++) {
+            if (sandbox.nodes[i].pid != 0)
+                http_expect(&sandbox.nodes[i], "GET /_health", "", NULL, 200);
+        }
+        sleep_ms(STEP_MS);
+    }
+    fclose(passed);
+}
+
 /* ---- The HTTP client */
 
 FILE *http_connect(const struct node *node) {

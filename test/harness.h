@@ -199,6 +199,16 @@ void disk_leave(const struct node *node, size_t free_mib);
 /* Switch one of the faults that faults.c lists on or off, at any time. */
 void node_fault(const struct node *node, const char *fault, bool is_on);
 
+/* Advance both clocks of all nodes by `seconds`, in a fraction of that time.
+ * Requests time out sooner too, so no load may be running. */
+void pass_time(int seconds);
+
+/* Let time pass until the condition holds. Fail if that takes too long. */
+#define WITHIN_MINUTES(minutes, condition)                                \
+    for (int seconds = 0; !(condition); pass_time(5), seconds += 5)       \
+    EXPECT(seconds < 60 * (minutes), "%d minutes later, not %s", minutes, \
+           #condition)
+
 /* ---- An HTTP client. A connection is a stream: close it with fclose(). */
 
 struct response {

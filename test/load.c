@@ -3,8 +3,6 @@
  *
  * A node holds a value in memory while it travels. No number of clients may
  * make that memory grow without bound, or keep small values from being served.
- * These tests need no flood. Where they switch on the fault fast-clock, the
- * node sees a minute pass in each second.
  */
 #include "harness.h"
 
@@ -12,7 +10,6 @@
 
 #define VALUE_MAX (16 * MIB)
 #define CHUNKED   "Transfer-Encoding: chunked\r\n"
-#define MINUTE_MS 1000 /* On the fast clock. */
 
 static char noise[VALUE_MAX + 1]; /* Random bytes. */
 
@@ -92,19 +89,15 @@ TEST_CASE(stalled_clients_are_disconnected_after_a_minute) {
         http_print(stalled[i], beginnings[i]);
     }
 
-    int64_t stalled_at = now_ms();
-    node_fault(node, "fast-clock", true);
-    while (now_ms() < stalled_at + 2 * MINUTE_MS) {
-        for (size_t i = 0; i < COUNT(stalled); i++)
-            if (http_has_input(stalled[i], 10))
-                assert_true(now_ms() > stalled_at + MINUTE_MS * 3 / 4);
-        http_print(slow, "1\r\nx\r\n");
-        sleep_ms(10);
-    }
-    node_fault(node, "fast-clock", false);
+    pass_time(45);
+    for (size_t i = 0; i < COUNT(stalled); i++)
+        assert_false(http_has_input(stalled[i], 0));
+    http_print(slow, "1\r\nx\r\n");
+
+    pass_time(45);
     for (size_t i = 0; i < COUNT(stalled); i++) {
-        assert_int_equal(fgetc(stalled[i]), EOF);
         assert_true(http_has_input(stalled[i], 0));
+        assert_int_equal(fgetc(stalled[i]), EOF);
     }
     assert_int_equal(http_receive(reader, false).status, 0);
 
@@ -130,13 +123,11 @@ TEST_CASE(upload_may_wait_for_its_turn_while_small_values_pass) {
     expect_noise(http(node, "GET /small", "", NULL), 65536);
 
     FILE *reader = http_start(node, "GET /large", "", NULL);
-    node_fault(node, "fast-clock", true);
-    for (int64_t end = now_ms() + 2 * MINUTE_MS; now_ms() < end; sent++) {
+    for (int round = 0; round < 4; round++, sent++) {
         for (FILE **u = uploads; u <= last; u++)
             http_write(*u, noise + sent, 1);
-        sleep_ms(50);
+        pass_time(30);
     }
-    node_fault(node, "fast-clock", false);
 
     /* A large read may have to wait too, but only until its deadline. */
     assert_true(http_has_input(reader, 0));

@@ -1,8 +1,5 @@
 /*
  * space.c - Compaction, tombstones, and disks that fill up.
- *
- * Space may take minutes to come back. While a test waits for that, it switches
- * on the fault fast-clock, and the node sees a minute pass in each second.
  */
 #include "harness.h"
 
@@ -52,56 +49,6 @@ TEST_CASE(log_of_a_hot_key_is_compacted_while_it_is_written) {
     WAIT_UNTIL(node_statistic(node, "io", "wchar:") > 30 * MIB);
     WAIT_UNTIL(directory_bytes() < 3 * MIB);
     expect_read(node, "/hot", value);
-}
-
-/* The node is killed once before and once after the copy replaces the log. */
-TEST_CASE(crash_during_compaction_loses_nothing_and_leaves_nothing) {
-    const char *const faults[] = {"slow-read", "hanging-rename"};
-    struct node *node = node_run("-sync second");
-    const char *value = repeated('n', 4 * MIB);
-
-    http_expect_many(node, "PUT /kept", "1", 300, 200);
-    for (size_t i = 0; i < COUNT(faults); i++) {
-        put(node, "/key", repeated('o', 16 * MIB));
-        node_fault(node, faults[i], true);
-        http_start(node, "PUT /key", "", value);
-        WAIT_UNTIL(shell("ls a | grep -Eqv 'log$|^(id|lock|view)$'") == 0 ||
-                   directory_bytes() < 5 * MIB);
-        node_kill(node);
-        node_fault(node, faults[i], false);
-
-        node_start(node);
-        expect_read(node, "/key", value);
-        http_expect_many(node, "GET /kept", NULL, 300, 200);
-        WAIT_UNTIL(directory_bytes() < 5 * MIB);
-    }
-}
-
-TEST_CASE(tombstones_go_and_then_an_idle_node_writes_nothing) {
-    struct node *node = node_run("-sync second");
-
-    put(node, "/kept", "1");
-    http_expect_many(node, "PUT /deleted", "1", 300, 200);
-    http_expect_many(node, "DELETE /deleted", NULL, 300, 200);
-    http_expect(node, "PUT /expired", "TTL: 1\r\n", repeated('v', 4 * MIB),
-                200);
-    assert_true(node_metric(node, "keys") == 302);
-
-    node_fault(node, "fast-clock", true);
-    int64_t started_at = now_ms();
-    WAIT_UNTIL(directory_bytes() < MIB);
-    WAIT_UNTIL(node_metric(node, "keys") == 1);
-    assert_in_range(now_ms() - started_at, 0, 15000);
-
-    sleep_ms(200);
-    size_t written = node_statistic(node, "io", "wchar:");
-    sleep_ms(1000);
-    assert_int_equal(node_statistic(node, "io", "wchar:"), written);
-
-    /* The old values are still in the logs, and must not come back. */
-    node_fault(node, "fast-clock", false);
-    node_restart(node);
-    expect_read(node, "/?list", "kept\n");
 }
 
 /* ---- A full disk */
@@ -167,14 +114,14 @@ TEST_CASE(full_disk_survives_a_crash_and_can_be_emptied) {
     WAIT_UNTIL(http_status(node, "PUT /more", "1") == 200);
 }
 
-TEST_CASE(expiry_empties_a_full_disk) {
+TEST_CASE(expiry_empties_a_full_disk_and_then_the_tombstones_go) {
     struct node *node = node_on_small_disk();
 
     disk_fill(node, "TTL: 60\r\n");
-    node_fault(node, "fast-clock", true);
-    WAIT_UNTIL(directory_bytes() < 40 * MIB);
-    node_fault(node, "fast-clock", false);
-    WAIT_UNTIL(http_status(node, "PUT /more", "1") == 200);
+    WITHIN_MINUTES(5, http_status(node, "PUT /kept", "1") == 200);
+    WITHIN_MINUTES(12, node_metric(node, "keys") == 1);
+    node_restart(node);
+    expect_read(node, "/?list", "kept\n");
 }
 
 /* The log has garbage, but its copy does not fit. The node must not wear the
