@@ -150,8 +150,9 @@ TEST_CASE(corrupt_or_missing_log_is_refilled) {
 }
 
 /* Only a and c have the new value, and then c loses it. While a is down, b and
- * c must not pass for a majority. The file accept-loss changes nothing, because
- * a majority of the replicas is intact. */
+ * c must not pass for a majority, even after a restart at which the new logs of
+ * c look sound. The file accept-loss changes nothing, because a majority of the
+ * replicas is intact. */
 TEST_CASE(node_has_no_vote_on_what_it_has_lost) {
     cluster_start("abc");
     for (int round = 0; round < 2; round++) {
@@ -169,7 +170,11 @@ TEST_CASE(node_has_no_vote_on_what_it_has_lost) {
 
         cluster_spawn("bc");
         WAIT_UNTIL(status_has(b, "\"moving\":true"));
-        await_unreachable(b, 1);
+        WAIT_UNTIL(shell("test -e %s -a -e c/31.log", log) == 0);
+        node_kill(c);
+        node_spawn(c);
+        WAIT_UNTIL(is_listening(c));
+        await_unreachable(c, 1);
         FILE *reader = http_start(b, "GET /key", "", NULL);
         http_has_input(reader, MOMENT_MS);
         WAIT_UNTIL(!is_ready(b));

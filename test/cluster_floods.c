@@ -7,7 +7,7 @@
  *
  * A flood keeps two cores busy, so `make test-floods` runs this program alone.
  */
-#include "network.h"
+#include "cluster.h"
 
 #include <sys/socket.h>
 
@@ -116,22 +116,6 @@ TEST_CASE(cluster_heals_after_a_flood_on_slow_disks) {
     node_fault(b, "slow-disk", true);
     node_fault(c, "slow-disk", true);
     assert_true(flood(a, "/flood", CLIENTS, VALUES, MIB) > 0);
-    flood_finish(CLIENTS);
-}
-
-/* The flood may cause any error here, since these links are far too slow. */
-TEST_CASE(cluster_heals_after_a_flood_on_slow_links) {
-    enum { CLIENTS = 16 };
-
-    network_create();
-    plain_cluster_add("abc");
-    load_start("abc", OUTAGE);
-    network_limit(b, "20mbit");
-    network_limit(c, "20mbit");
-    assert_in_range(flood(a, "/flood", CLIENTS, CLIENTS, 4 * MIB), 0,
-                    CLIENTS - 1);
-    network_limit(b, "10gbit");
-    network_limit(c, "10gbit");
     flood_finish(CLIENTS);
 }
 

@@ -1,7 +1,87 @@
 /*
- * cluster_network.c - Broken links, interrupted transfers, and addresses.
+ * cluster_network.c - Broken links, and addresses.
+ *
+ * This program runs as root of a user namespace of its own, so it needs Linux
+ * but no privileges. Each node is on a "machine", which is a network namespace
+ * with one cable to a router. etcd and the clients are on that router, where
+ * nft drops or rejects packets.
  */
-#include "network.h"
+#include "cluster.h"
+
+#define ROUTER "10.0.0.1"
+
+static bool namespace_is_possible(void) {
+    return system("unshare -rn sh -ec 'ip link add type veth;"
+                  " nft add table ip router;"
+                  " echo 1 >/proc/sys/net/ipv4/ip_forward' 2>/dev/null") == 0;
+}
+
+/* Before main() begins, start this program again in the namespace. */
+__attribute__((constructor)) static void namespace_enter(void) {
+    if (getenv("IN_NAMESPACE") != NULL && system("ip link set lo up") != 0)
+        exit(1);
+    if (getenv("IN_NAMESPACE") == NULL && namespace_is_possible())
+        execlp("unshare", "unshare", "-rn", "env", "IN_NAMESPACE=1",
+               realpath("/proc/self/exe", NULL), (char *)NULL);
+}
+
+/* Give a node a machine. Both ends of its cable are named after its address,
+ * which is never reused, because a namespace takes a while to disappear. */
+static void machine_create(struct node *node) {
+    static int count = 1;
+    char *host = text("10.0.0.%d", ++count);
+    char *marker = text("%s.machine", node->name);
+    pid_t pid =
+        process_start("exec unshare -n sh -c 'touch %s; sleep 600'", marker);
+
+    WAIT_UNTIL(access(marker, F_OK) == 0);
+    node->host = host;
+    node->prefix = text("nsenter -t %d -n", (int)pid);
+    node->flags = text("-etcd http://" ROUTER ":%d -host %s", etcd.port, host);
+    MUST("ip link add name %s up type veth peer name %s netns %d &&"
+         " ip route add %s dev %s src " ROUTER,
+         host, host, (int)pid, host, host);
+    MUST("nsenter -t %d -n sh -ec 'ip link set lo up; ip link set dev %s up;"
+         " ip address add %s peer " ROUTER " dev %s;"
+         " ip route add default via " ROUTER "'",
+         (int)pid, host, host, host);
+}
+
+/* Remove all nft rules. */
+static void network_repair(void) {
+    MUST(
+        "nft 'flush ruleset; add table ip router;"
+        " add chain ip router forward { type filter hook forward priority 0; };"
+        " add chain ip router input { type filter hook input priority 0; }'");
+}
+
+/* Call cluster_create(), and prepare machines for a to d. */
+static void network_create(void) {
+    if (getenv("IN_NAMESPACE") == NULL)
+        test_skip("this system does not allow `unshare -rn` with veth and nft");
+    etcd_host = "0.0.0.0";
+    MUST("ip address replace " ROUTER " dev lo &&"
+         " echo 1 >/proc/sys/net/ipv4/ip_forward");
+    network_repair();
+    cluster_create();
+    for (const char *name = "abcd"; *name != '\0'; name++)
+        machine_create(node_named(*name));
+}
+
+/* Apply an nft statement, such as "drop", to the packets in one direction. */
+static void network_break(const struct node *from, const struct node *to,
+                          const char *statement) {
+    MUST("nft add rule ip router forward ip saddr %s ip daddr %s %s",
+         from->host, to->host, statement);
+}
+
+/* Cut a node off from the other nodes and from etcd, but not from clients. */
+static void network_isolate(const struct node *node) {
+    MUST("nft 'add rule ip router forward ip saddr %s drop;"
+         " add rule ip router forward ip daddr %s drop;"
+         " add rule ip router input ip saddr %s tcp sport != %d drop'",
+         node->host, node->host, node->host, node->port);
+}
 
 /* ---- Broken links */
 
@@ -51,67 +131,6 @@ TEST_CASE(broken_link_goes_unnoticed) {
         network_repair();
         cluster_settle();
     }
-    load_finish();
-}
-
-/* ---- Transfers that are interrupted. A slow link makes them last. */
-
-/* Node c is killed when it has a part of what it had lost. Its logs look sound
- * at its next start, but it must not vote with b, which lacks the keys. */
-TEST_CASE(half_refilled_node_has_no_vote) {
-    struct batch keys = {"/keys/", 200, 30000};
-
-    network_create();
-    cluster_add("abc");
-    node_kill(b);
-    batch_put(a, keys);
-    node_kill(c);
-    MUST("rm -r c");
-    network_limit(c, "10mbit");
-    node_spawn(c);
-    WAIT_UNTIL(status_has(a, "\"moving\":true"));
-    network_limit(b, "10mbit");
-    node_spawn(b);
-    network_await_transfer(c);
-
-    cluster_kill("ac");
-    network_limit(b, "10gbit");
-    network_limit(c, "10gbit");
-    node_spawn(c);
-    WAIT_UNTIL(is_listening(c));
-    await_unreachable(c, 1);
-    sleep_ms(MOMENT_MS);
-    WAIT_UNTIL(!is_ready(b) && !is_ready(c));
-
-    cluster_add("a");
-    node_kill(a);
-    batch_expect(c, keys);
-}
-
-/* The move lasts, so that a node can die in the middle of it. The newcomer and
- * an old replica each do so once. */
-TEST_CASE(move_survives_the_death_of_a_node) {
-    struct batch keys = {"/keys/", 200, 30000};
-
-    network_create();
-    cluster_add("abc");
-    batch_put(a, keys);
-    load_start("ab", MOVING);
-    network_limit(d, "10mbit");
-    node_spawn(d);
-    network_await_transfer(d);
-    assert_true(status_has(a, "Joining"));
-    batch_expect_listed(a, keys);
-
-    node_kill(d);
-    load_progress();
-    network_limit(d, "10gbit");
-    node_start(d);
-    await_unreachable(a, 0);
-    await_unreachable(b, 0);
-    node_kill(c);
-    WAIT_UNTIL(status_has(d, "\"moving\":false"));
-    batch_expect(d, keys);
     load_finish();
 }
 

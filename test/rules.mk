@@ -49,7 +49,7 @@ tools:
 	@test -e /proc/self/fd || { echo 'The tests need Linux with /proc.' \
 	    'In a chroot, run: mount -t proc proc /proc'; exit 1; }
 	@$(NEED) cmocka.h:libcmocka-dev etcd:etcd-server etcdctl:etcd-client \
-	    jq wrk ip:iproute2 tc:iproute2 nft:nftables
+	    jq wrk ip:iproute2 nft:nftables
 plain-server: | tools
 	@$(MAKE) -sq estoraje || { echo 'Compiling estoraje' && $(MAKE) -s estoraje; }
 
@@ -57,7 +57,6 @@ $(PROGRAMS) build/test/soak: build/%: %.c $(HARNESS) | tools
 	@$(ANNOUNCE) && $(COMPILE) -O0 -o $@ $(filter %.c,$^) $(CMOCKA)
 $(CLUSTERS) build/test/soak: test/cluster.c
 $(FLOODS) build/test/soak: | plain-server
-$(FLOODS) build/test/cluster_network: test/network.c
 build/faults.so: test/faults.c | tools
 	@$(ANNOUNCE) && $(COMPILE) -shared -fPIC -o $@ $< -ldl
 $(SANITIZED): $(PROGRAM) | tools
