@@ -600,44 +600,32 @@ void expect_read(const struct node *node, const char *key, const char *value) {
     response_free(got);
 }
 
-int http_many(const struct node *node, const char *line, const char *headers,
-              const char *body, int count, int status) {
-    FILE *connections[8];
-    size_t len = body != NULL ? strlen(body) : 0;
-    int sent = 0;
-    int matches = 0;
+char *http_many(const struct node *node, const char *line, const char *options,
+                const char *body, int count) {
+    const char *target = strchr(line, '/');
 
-    for (size_t i = 0; i < COUNT(connections); i++)
-        connections[i] = http_connect(node);
-    while (sent < count && matches == sent) {
-        size_t batch = 0;
+    if (body != NULL)
+        file_write("body", body, strlen(body));
+    pid_t curl = process_start(
+        "exec curl --no-progress-meter --fail-early -m 120 --parallel "
+        "--parallel-immediate"
+        " --parallel-max 32 -H Expect: -o /dev/null -w '%%{http_code}\\n' %s %s"
+        " -X %.*s '127.0.0.1:%d%s[0-%d]' >statuses 2>curl.log",
+        options, body != NULL ? "-T body" : "", (int)(target - line), line,
+        node->port, target, count - 1);
 
-        for (; batch < HTTP_BATCH && sent < count; batch++) {
-            char *numbered = text("%s%d", line, sent++);
-            FILE *connection = connections[batch % COUNT(connections)];
-            assert_true(http_send(connection, numbered, headers, body, len));
-            free(numbered);
-        }
-        for (size_t i = 0; i < batch; i++) {
-            FILE *connection = connections[i % COUNT(connections)];
-            struct response response = http_receive(connection, false);
-            if (response.status == status)
-                matches++;
-            response_free(response);
-
-            /* A node that hangs would use up our patience for each request. */
-            if (response.status == 0)
-                break;
-        }
-    }
-    for (size_t i = 0; i < COUNT(connections); i++)
-        fclose(connections[i]);
-    return matches;
+    /* A flood may last longer than process_wait() would wait. */
+    while (process_is_running(curl))
+        sleep_ms(10);
+    assert_int_equal(process_wait(curl), 0);
+    return file_read("statuses", NULL);
 }
 
 void http_expect_many(const struct node *node, const char *line,
                       const char *body, int count, int status) {
-    assert_int_equal(http_many(node, line, "", body, count, status), count);
+    char *statuses = http_many(node, line, "", body, count);
+
+    assert_int_equal(occurrences(statuses, text("%d", status)), count);
 }
 
 /* ---- Running the tests */

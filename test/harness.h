@@ -265,14 +265,12 @@ struct response http_expect(const struct node *node, const char *line,
 void put(const struct node *node, const char *key, const char *value);
 void expect_read(const struct node *node, const char *key, const char *value);
 
-/* Make `count` requests, in batches that are pipelined on eight connections.
- * `line` is followed by 0, 1, 2 and so on. Return how many responses have the
- * status. The first batch that gets any other status is the last. */
-#define HTTP_BATCH 256
-int http_many(const struct node *node, const char *line, const char *headers,
-              const char *body, int count, int status);
+/* Let curl make `count` requests, 32 at a time, and return their statuses, one
+ * per line. `line` is followed by 0, 1, 2 and so on. `options` are for curl. */
+char *http_many(const struct node *node, const char *line, const char *options,
+                const char *body, int count);
 
-/* The same without headers, and fail the test unless all have the status. */
+/* The same without options, and fail the test unless all have the status. */
 void http_expect_many(const struct node *node, const char *line,
                       const char *body, int count, int status);
 

@@ -12,37 +12,35 @@ CMOCKA = -idirafter build/tools/include -Lbuild/tools/lib -l:libcmocka.so.0
 # Each value of SANITIZE, such as -fsanitize=thread, gets a server of its own.
 SANITIZED := build/estoraje-$(firstword $(shell echo '$(CC) $(SANITIZE)' | cksum))
 ESTORAJE  ?= $(SANITIZED)
-RUN        = ESTORAJE='$(ESTORAJE)' test/run.sh
 
-# We build the servers, unless the user has named one. Floods need a fast one.
+# We build the server, unless the user has named one. The floods and the soak
+# need one without sanitizers.
 IS_OURS = $(filter file,$(origin ESTORAJE))
 SERVER  = $(if $(IS_OURS),$(SANITIZED))
-export ESTORAJE_PLAIN = $(if $(IS_OURS),$(CURDIR)/estoraje)
+PLAIN   = $(if $(IS_OURS),estoraje,$(ESTORAJE))
 
-SOURCES  := $(filter-out test/soak.c,$(shell grep -l '^TEST_CASE' test/*.c))
-PROGRAMS := $(SOURCES:%.c=build/%)
-CLUSTERS := $(filter build/test/cluster_%,$(PROGRAMS))
-
-# This program floods clusters with clients and with large values. Beside other
-# programs, a node could miss its deadlines for want of a processor.
-FLOODS := build/test/cluster_floods
-
-# The slow programs start first.
-SLOW  := $(filter-out $(FLOODS),$(CLUSTERS) build/test/storage)
-QUICK := $(filter-out $(FLOODS) $(SLOW),$(PROGRAMS))
+# The slow programs come first.
+CLUSTERS := $(basename $(notdir $(wildcard test/cluster_*.c)))
+NAMES    := $(CLUSTERS) space api load process storage http placement
+PROGRAMS := $(addprefix build/test/,$(NAMES) floods soak)
+JOBS     ?= 6
 
 test: ## Run the tests (or one program: make test-http ONLY='*chunk*')
 	@echo 'The tests take about three minutes on two cores.'
-	@$(MAKE) -s -j2 $(SERVER) $(SLOW) $(QUICK)
-	@$(RUN) $(SLOW) sim $(QUICK)
-test-floods:
-	@echo 'The floods take about three minutes.'
-	@$(MAKE) -s -j2 $(SERVER) $(FLOODS)
-	@$(RUN) $(FLOODS)
+	@$(MAKE) -s -j2 $(SERVER) $(NAMES:%=build/test/%)
+	@$(MAKE) -s -j$(JOBS) --keep-going test-sim $(NAMES:%=test-%)
+	@echo 'No test has failed.'
 test-%: build/test/% $(SERVER)
-	@$(RUN) $<
-soak: build/test/soak
-	@ESTORAJE='$(if $(IS_OURS),estoraje,$(ESTORAJE))' test/soak.sh
+	@ESTORAJE='$(ESTORAJE)' test/run.sh $<
+test-floods: build/test/floods plain-server
+	@echo 'The floods take about three minutes.'
+	@ESTORAJE='$(PLAIN)' test/run.sh $<
+soak: build/test/soak plain-server
+	@ESTORAJE='$(PLAIN)' test/soak.sh
+
+# The simulation has a low priority, because the other tests run in real time.
+test-sim:
+	@RUNS=300 nice -n 19 $(MAKE) -s -j1 stories sim
 
 # Whatever is compiled for the tests waits for this target.
 tools:
@@ -53,10 +51,9 @@ tools:
 plain-server: | tools
 	@$(MAKE) -sq estoraje || { echo 'Compiling estoraje' && $(MAKE) -s estoraje; }
 
-$(PROGRAMS) build/test/soak: build/%: %.c $(HARNESS) | tools
+$(PROGRAMS): build/%: %.c $(HARNESS) | tools
 	@$(ANNOUNCE) && $(COMPILE) -O0 -o $@ $(filter %.c,$^) $(CMOCKA)
-$(CLUSTERS) build/test/soak: test/cluster.c
-$(FLOODS) build/test/soak: | plain-server
+$(addprefix build/test/,$(CLUSTERS) floods soak): test/cluster.c
 build/faults.so: test/faults.c | tools
 	@$(ANNOUNCE) && $(COMPILE) -shared -fPIC -o $@ $< -ldl
 $(SANITIZED): $(PROGRAM) | tools
@@ -64,7 +61,7 @@ $(SANITIZED): $(PROGRAM) | tools
 build/slowdisk: bench/slowdisk.c
 	@CC='$(CC)' .ops/need.sh fuse3/fuse_opt.h:libfuse3-dev mkfs.ext4:e2fsprogs
 	mkdir -p build && $(COMPILE) -o $@ $< -lfuse3
-.PHONY: test test-floods soak tools plain-server
+.PHONY: test test-floods test-sim soak tools plain-server
 
 # ---- The simulation. sim/main.c describes its settings.
 

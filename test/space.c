@@ -3,8 +3,6 @@
  */
 #include "harness.h"
 
-#include <limits.h>
-
 /* Return the size of all files in the directory of node "a". */
 static size_t directory_bytes(void) {
     /* du fails if a file vanishes under it, but still prints the sum. */
@@ -61,15 +59,12 @@ static struct node *node_on_small_disk(void) {
     return node;
 }
 
-/* Write until the disk is full. Return how many keys, from number 0 on, have
- * certainly been stored. */
-static int disk_fill(const struct node *node, const char *headers) {
-    const char *value = repeated('v', 10000);
-    int stored = http_many(node, "PUT /", headers, value, INT_MAX, 200);
+/* Of so many values, the disk takes at least the first half, but not all. */
+#define FILLING 8000
 
-    http_expect(node, "PUT /more", "", value, 507);
-    assert_in_range(stored, 4000, 12000);
-    return stored - stored % HTTP_BATCH;
+static void disk_fill(const struct node *node, const char *curl_options) {
+    http_many(node, "PUT /", curl_options, repeated('v', 10000), FILLING);
+    http_expect(node, "PUT /more", "", "1", 507);
 }
 
 /* The reserve is 64 MiB, and 16 MiB more for the largest log. */
@@ -104,12 +99,12 @@ TEST_CASE(reserve_is_kept_for_deletes_and_compaction) {
 
 TEST_CASE(full_disk_survives_a_crash_and_can_be_emptied) {
     struct node *node = node_on_small_disk();
-    int count = disk_fill(node, "");
 
+    disk_fill(node, "");
     node_restart(node);
     expect_read(node, "/more", NULL);
-    http_expect_many(node, "GET /", NULL, count, 200);
-    http_expect_many(node, "DELETE /", NULL, count, 200);
+    http_expect_many(node, "GET /", NULL, FILLING / 2, 200);
+    http_expect_many(node, "DELETE /", NULL, FILLING, 200);
     WAIT_UNTIL(directory_bytes() < 40 * MIB);
     WAIT_UNTIL(http_status(node, "PUT /more", "1") == 200);
 }
@@ -117,7 +112,7 @@ TEST_CASE(full_disk_survives_a_crash_and_can_be_emptied) {
 TEST_CASE(expiry_empties_a_full_disk_and_then_the_tombstones_go) {
     struct node *node = node_on_small_disk();
 
-    disk_fill(node, "TTL: 60\r\n");
+    disk_fill(node, "-H 'TTL: 60'");
     WITHIN_MINUTES(5, http_status(node, "PUT /kept", "1") == 200);
     WITHIN_MINUTES(12, node_metric(node, "keys") == 1);
     node_restart(node);

@@ -1,11 +1,12 @@
 /*
- * cluster_floods.c - Clients ask for more than a cluster can do.
+ * floods.c - Clients ask for more than a cluster can do.
  *
  * A flood may make the cluster slow, and may cause 503 and 504. It must not
  * cause a wrong answer or an exit, or make reads of small values fail. Memory
  * must stay within its limit, and service must be normal five seconds later.
  *
  * A flood keeps two cores busy, so `make test-floods` runs this program alone.
+ * It uses a server without sanitizers, which is far faster and far smaller.
  */
 #include "cluster.h"
 
@@ -13,44 +14,28 @@
 
 #define RECOVERY_MS 5000
 
-/* This prefix makes a node run $ESTORAJE_PLAIN, which is built without
- * sanitizers. With them, a node is far slower, and needs far more memory. */
-#define PLAIN_SERVER "sh -c 'exec \"${ESTORAJE_PLAIN:-$0}\" \"$@\"'"
+/* Have `clients` clients make `count` requests to node a, as http_many() does,
+ * and return how many got 200. All others must get 503 or 504. */
+static int flood(const char *line, const char *body, int clients, int count) {
+    char *options = text("--parallel-max %d", clients);
+    char *statuses = http_many(a, line, options, body, count);
+    int served = occurrences(statuses, "200");
+    int shed = occurrences(statuses, "503") + occurrences(statuses, "504");
 
-static void plain_cluster_add(const char *names) {
-    for (const char *name = names; *name != '\0'; name++) {
-        struct node *node = node_named(*name);
-
-        node->prefix = text("%s " PLAIN_SERVER, node->prefix);
-    }
-    cluster_add(names);
-}
-
-/* Have `clients` clients make `count` requests to a node, and return how many
- * got 200. All others must get 503 or 504. The target of each is `path` and a
- * number. They upload `len` bytes, or download if `len` is 0. */
-static int flood(const struct node *node, const char *path, int clients,
-                 int count, size_t len) {
-    enum { FLOOD_MS_MAX = 120000 };
-    const char *host = node->host != NULL ? node->host : "127.0.0.1";
-    int64_t give_up_at = now_ms() + FLOOD_MS_MAX;
-
-    MUST("head -c %zu /dev/zero >value", len);
-    pid_t curl = process_start(
-        "exec curl -s --parallel --parallel-immediate --parallel-max %d"
-        " -H Expect: %s -o /dev/null -w '(%%{http_code})'"
-        " '%s:%d%s[1-%d]' >flood.out 2>curl.log",
-        clients, len > 0 ? "-T value" : "", host, node->port, path, count);
-    while (process_is_running(curl) && now_ms() < give_up_at)
-        sleep_ms(50);
-    assert_int_equal(process_wait(curl), 0);
-
-    char *statuses = file_read("flood.out", NULL);
-    int served = occurrences(statuses, "(200)");
-    int shed = occurrences(statuses, "(503)") + occurrences(statuses, "(504)");
     EXPECT(served + shed == count, "the flood got:\n%s", statuses);
     print_message("The flood had %d of %d requests served.\n", served, count);
     return served;
+}
+
+/* Start four nodes and a load. Return a key with this value, which node a has
+ * to fetch from other nodes. */
+static char *cluster_start_with(const char *value) {
+    cluster_start("abcd");
+    char *key = key_placed("", "a");
+
+    put(a, key, value);
+    load_start("abcd", FLOODED);
+    return key;
 }
 
 /* End the load that has run during a flood of so many clients. Then check the
@@ -76,17 +61,13 @@ static void flood_finish(size_t clients) {
 
 /* ---- Large values */
 
-/* Node a has to fetch the value that its clients download. */
 TEST_CASE(many_clients_transfer_the_largest_values) {
     enum { CLIENTS = 48 };
+    char *value = repeated('v', 16 * MIB);
+    char *key = cluster_start_with(value);
 
-    cluster_create();
-    plain_cluster_add("abcd");
-    char *key = key_placed("", "a");
-    put(a, key, repeated('v', 16 * MIB));
-    load_start("abcd", FLOODED);
-    assert_true(flood(a, "/huge", CLIENTS, CLIENTS, 16 * MIB) > 0);
-    assert_true(flood(a, text("%s?", key), CLIENTS, CLIENTS, 0) > 0);
+    assert_true(flood("PUT /huge", value, CLIENTS, CLIENTS) > 0);
+    assert_true(flood(text("GET %s?", key), NULL, CLIENTS, CLIENTS) > 0);
     flood_finish(CLIENTS);
 }
 
@@ -94,11 +75,11 @@ TEST_CASE(many_clients_transfer_the_largest_values) {
 TEST_CASE(flood_does_not_wait_for_a_frozen_node) {
     enum { CLIENTS = 16, VALUES = 800 };
 
-    cluster_create();
-    plain_cluster_add("abc");
+    cluster_start("abc");
     load_start("ab", FLOODED);
     kill(c->pid, SIGSTOP);
-    assert_int_equal(flood(a, "/hot?", CLIENTS, VALUES, MIB), VALUES);
+    assert_int_equal(flood("PUT /hot?", repeated('v', MIB), CLIENTS, VALUES),
+                     VALUES);
     kill(c->pid, SIGCONT);
 
     /* Compaction may have fallen behind, but must catch up. */
@@ -110,12 +91,11 @@ TEST_CASE(flood_does_not_wait_for_a_frozen_node) {
 TEST_CASE(cluster_heals_after_a_flood_on_slow_disks) {
     enum { CLIENTS = 128, VALUES = 200 };
 
-    cluster_create();
-    plain_cluster_add("abc");
+    cluster_start("abc");
     load_start("abc", FLOODED);
     node_fault(b, "slow-disk", true);
     node_fault(c, "slow-disk", true);
-    assert_true(flood(a, "/flood", CLIENTS, VALUES, MIB) > 0);
+    assert_true(flood("PUT /flood", repeated('v', MIB), CLIENTS, VALUES) > 0);
     flood_finish(CLIENTS);
 }
 
@@ -140,20 +120,16 @@ static void requests_abandon(const char *request, int count, int patience_ms) {
 }
 
 /* A client that has gone makes room for the next one, but the work that it has
- * caused must not pile up. Node a has to fetch the value from other nodes. */
+ * caused must not pile up. */
 TEST_CASE(storm_of_retries_ends_with_its_cause) {
     enum { CLIENTS = 400, ROUNDS = 4, PATIENCE_OF_CLIENTS_MS = 700 };
     const char *value = repeated('v', 400000);
 
-    cluster_create();
-    plain_cluster_add("abcd");
-    char *key = key_placed("", "a");
-    put(a, key, repeated('v', 16 * MIB));
+    char *key = cluster_start_with(repeated('v', 16 * MIB));
     char *download = text("GET %s HTTP/1.0\r\n\r\n", key);
     char *upload = text("PUT /key HTTP/1.0\r\nContent-Length: %zu\r\n\r\n%s",
                         strlen(value), value);
 
-    load_start("abcd", FLOODED);
     for (int round = 0; round < ROUNDS; round++) {
         requests_abandon(download, CLIENTS, PATIENCE_OF_CLIENTS_MS);
         requests_abandon(upload, CLIENTS, PATIENCE_OF_CLIENTS_MS);
@@ -166,12 +142,8 @@ TEST_CASE(storm_of_retries_ends_with_its_cause) {
 /* There are always more values for a than its links take at once. */
 TEST_CASE(crowd_of_readers_does_not_starve_writes) {
     enum { CLIENTS = 800 };
+    char *key = cluster_start_with(repeated('v', 65536));
 
-    cluster_create();
-    plain_cluster_add("abcd");
-    char *key = key_placed("", "a");
-    put(a, key, repeated('v', 65536));
-    load_start("abcd", FLOODED);
     pid_t wrk = process_start("exec wrk -t1 -c%d -d60 --timeout 10"
                               " http://127.0.0.1:%d%s >wrk.log",
                               CLIENTS, a->port, key);
@@ -198,7 +170,6 @@ TEST_CASE(million_keys_move_and_then_cost_nothing) {
 
     cluster_create();
     a->can_have_faults = b->can_have_faults = false;
-    a->prefix = b->prefix = PLAIN_SERVER;
     b->flags = text("%s -sync second", b->flags);
     a->flags = "-sync second";
     node_start(a);
