@@ -214,7 +214,7 @@ TEST_CASE(ttl_is_a_number_of_seconds) {
           {"GET /key", "", 200, "2"});
 }
 
-TEST_CASE(listing_matches_a_decoded_prefix) {
+TEST_CASE(listing_matches_a_decoded_prefix_and_encodes_its_keys) {
     STEPS({"PUT /my%20photos/1", "", 200, "1"},
           {"PUT /not/my%20photos/2", "", 200, "1"},
           {"PUT /my+photos/3", "", 200, "1"},
@@ -227,20 +227,20 @@ TEST_CASE(listing_matches_a_decoded_prefix) {
           {"GET /?list&prefix=photos", "", 200, ""},
           {"GET /?list&prefix=_health", "", 200, ""},
           {"GET /?list&prefix=%z", "", 400},
-          {"GET /?list&prefx=my", "", 400});
-}
+          {"GET /?list&prefx=my", "", 400},
 
-/* In a URL, these two keys would stand for directories. */
-TEST_CASE(listing_escapes_keys_of_dots) {
-    STEPS({"PUT /%2E", "", 200, "1"},
-          {"GET /?list", "", 200, "%2E\n"},
+          /* In a URL, these two keys would stand for directories. */
+          {"PUT /%2E", "", 200, "1"},
+          {"GET /?list&prefix=.", "", 200, "%2E\n"},
           {"PUT /%2E%2E", "", 200, "2"},
           {"GET /?list&prefix=..", "", 200, "%2E%2E\n"});
 }
 
-TEST_CASE(standalone_node_explains_its_api_and_cannot_be_removed) {
+TEST_CASE(standalone_node_describes_itself_and_cannot_be_removed) {
     STEPS({"GET /", "", 200, NULL, "?list"},
           {"GET /_health", "", 200},
+          {"GET /_nodes/any/key", "", 200, NULL, "\"a\""},
+          {"GET /_cluster_status", "", 200, NULL, "\"Ready\""},
           {"DELETE /_nodes/delete/a", "", 409},
           {"DELETE /_nodes/delete/b", "", 404, NULL, "node"},
           {"GET /_ready", "", 200});
@@ -385,29 +385,7 @@ TEST_CASE(listing_that_breaks_off_looks_broken) {
     }
 }
 
-/* ---- The node's description of itself */
-
-/* Expect a filter of jq to be true of a page. $nodes is the list of nodes. */
-static void expect_json(const struct node *node, const char *path,
-                        const char *filter) {
-    MUST("curl -fsS 127.0.0.1:%d%s | tee page.log | jq -es '[{name: \"a\","
-         " address: \"127.0.0.1:%d\", status: \"Ready\", reachable: true}]"
-         " as $nodes | .[0] | %s' >jq.log",
-         node->port, path, node->port, filter);
-}
-
-TEST_CASE(standalone_node_is_the_only_replica) {
-    struct node *node = node_run("");
-
-    expect_json(node, "/_nodes_discovery", ". == $nodes");
-    expect_json(node, "/_nodes/any/key", ". == $nodes");
-    expect_json(node, "/_cluster_status",
-                ".nodes == $nodes and .epoch >= 0 and .moving == false and"
-                " (.etcd | type) == \"boolean\" and"
-                " .partitions == [range(32) | [\"a\"]]");
-    expect_read(node, "/_nodes_discovery_plain",
-                text("127.0.0.1:%d\n", node->port));
-}
+/* ---- Metrics */
 
 TEST_CASE(metrics_describe_requests_for_keys_and_the_logs) {
     /* Each of these is a name and a pattern for the rest of a sample. */

@@ -9,7 +9,6 @@
 #include "cluster.h"
 
 #include <pthread.h>
-#include <sys/param.h>
 
 #define ALL_NAMES "abcdef"
 
@@ -19,9 +18,7 @@ struct etcd etcd;
 const char *etcd_host = "127.0.0.1";
 
 static void etcd_create(void) {
-    etcd = (struct etcd){0};
-    etcd.port = port_reserve();
-    etcd.peer_port = port_reserve();
+    etcd = (struct etcd){.port = port_reserve(), .peer_port = port_reserve()};
     etcd.flags = text("--name etcd --data-dir etcd"
                       " --initial-cluster etcd=http://127.0.0.1:%d"
                       " --initial-advertise-peer-urls http://127.0.0.1:%d",
@@ -99,22 +96,21 @@ void cluster_spawn(const char *names) {
         node_spawn(node_named(*name));
 }
 
+bool node_is_settled(const struct node *node, int node_count) {
+    char *status = json_get(node, "/_cluster_status");
+
+    EXPECT(process_is_running(node->pid), "node %s has exited", node->name);
+    return strstr(status, "\"moving\":false") != NULL &&
+           occurrences(status, "\"status\":") == node_count &&
+           occurrences(status, "\"reachable\":true") == node_count &&
+           is_ready(node);
+}
+
 bool cluster_is_settled(void) {
     char *names = running_names();
-    int count = (int)strlen(names);
 
     for (const char *name = names; *name != '\0'; name++) {
-        const struct node *node = node_named(*name);
-
-        EXPECT(process_is_running(node->pid), "node %c has exited", *name);
-        if (!is_ready(node))
-            return false;
-        char *status = json_get(node, "/_cluster_status");
-        if (strstr(status, "\"moving\":false") == NULL)
-            return false;
-        if (occurrences(status, "\"status\":") != count)
-            return false;
-        if (occurrences(status, "\"reachable\":true") != count)
+        if (!node_is_settled(node_named(*name), (int)strlen(names)))
             return false;
     }
     return true;
@@ -173,6 +169,10 @@ char *json_get(const struct node *asked, const char *path) {
 
 bool status_has(const struct node *asked, const char *part) {
     return strstr(json_get(asked, "/_cluster_status"), part) != NULL;
+}
+
+bool knows(const struct node *asked, const struct node *other) {
+    return status_has(asked, text("\"name\":\"%s\"", other->name));
 }
 
 void await_unreachable(const struct node *asked, int count) {
@@ -276,8 +276,10 @@ void batch_await(const struct node *node, struct batch batch) {
 #define BUSY_MACHINE_MS 900
 
 static const int64_t pause_limits_ms[] = {
-    [SEAMLESS] = 500, [MOVING] = 1000, [FLOODED] = 5000,
-    [FULL] = 5000,    [OUTAGE] = 5000,
+    [SEAMLESS] = 500,
+    [MOVING] = 1000,
+    [FLOODED] = 5000,
+    [OUTAGE] = 5000,
 };
 
 /* The values of a key are the numbers from 1 on. */
@@ -297,7 +299,6 @@ static struct client {
     unsigned seed;
     struct key keys[KEYS];
     _Atomic int acknowledged;
-    int64_t longest_ms; /* The duration of its slowest request. */
 } clients[CLIENTS];
 
 static _Atomic bool load_is_running;
@@ -307,21 +308,15 @@ static char *_Atomic violation; /* It describes a wrong response, or is NULL. */
 
 static bool is_tolerated(const char *method, int status) {
     bool is_read = strcmp(method, "GET") == 0;
-    bool is_put = strcmp(method, "PUT") == 0;
-    bool is_unavailable = status == 503 || status == 504;
 
-    if (status == 200 || (status == 404 && is_read))
-        return true;
-    switch (load_tolerance) {
-    case FLOODED:
-        return is_unavailable && !is_read;
-    case FULL:
-        return is_put && (status == 507 || status == 504);
-    case OUTAGE:
-        return is_unavailable || status == 0;
-    default:
-        return false;
-    }
+    if (status == 404)
+        return is_read;
+    if (status == 503 || status == 504)
+        return load_tolerance == OUTAGE ||
+               (load_tolerance == FLOODED && !is_read);
+    if (status == 0)
+        return load_tolerance == OUTAGE;
+    return status == 200;
 }
 
 /* Return the text of a value. Some need several packets. */
@@ -340,7 +335,6 @@ static struct response client_request(struct client *client,
     struct response response = http(node, line, "", body);
     int64_t duration_ms = now_ms() - began_at;
 
-    client->longest_ms = MAX(client->longest_ms, duration_ms);
     if (duration_ms > pause_limits_ms[load_tolerance] + BUSY_MACHINE_MS)
         violation =
             text("%s on %s took %d ms", line, node->name, (int)duration_ms);
@@ -465,11 +459,8 @@ void load_start(const char *names, enum tolerance tolerance) {
     load_names = names;
     load_tolerance = tolerance;
     load_is_running = true;
-    for (struct client *each = clients; each < clients + CLIENTS; each++) {
-        each->longest_ms = 0;
-        assert_int_equal(pthread_create(&each->thread, NULL, client_main, each),
-                         0);
-    }
+    for (struct client *each = clients; each < clients + CLIENTS; each++)
+        assert_false(pthread_create(&each->thread, NULL, client_main, each));
     load_wait_for_writes(KEYS);
 }
 
@@ -478,14 +469,9 @@ void load_progress(void) {
 }
 
 void load_stop(void) {
-    int64_t longest_ms = 0;
-
     load_progress();
     load_join();
     EXPECT(violation == NULL, "%s", violation);
-    for (int i = 0; i < CLIENTS; i++)
-        longest_ms = MAX(longest_ms, clients[i].longest_ms);
-    print_message("The slowest request took %d ms.\n", (int)longest_ms);
 }
 
 void load_finish(void) {

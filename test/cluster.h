@@ -50,8 +50,9 @@ void cluster_create(void);
 /* Start the named nodes at the same time, and do not wait for them. */
 void cluster_spawn(const char *names);
 
-/* Return whether exactly the running nodes are in the cluster, all of them are
- * ready and reach each other, and no partition is moving. */
+/* A node is settled if it is ready, reaches all of `node_count` nodes, and sees
+ * no move. A cluster is settled if that holds for all nodes that run. */
+bool node_is_settled(const struct node *node, int node_count);
 bool cluster_is_settled(void);
 void cluster_settle(void);
 
@@ -77,6 +78,9 @@ char *json_get(const struct node *asked, const char *path);
 
 /* Return whether /_cluster_status, in that form, contains `part`. */
 bool status_has(const struct node *asked, const char *part);
+
+/* Return whether the view of the node that is asked has the other node. */
+bool knows(const struct node *asked, const struct node *other);
 
 /* Wait until a node says that it cannot reach exactly `count` others. */
 void await_unreachable(const struct node *asked, int count);
@@ -116,7 +120,6 @@ enum tolerance {
     SEAMLESS, /* No error, no node that is not ready, no pause of 0.5 s. */
     MOVING,   /* The same, but no pause of a second. */
     FLOODED,  /* Writes may get 503 or 504, but reads must succeed. */
-    FULL,     /* Writes may get 507 or 504, but deletes must succeed. */
     OUTAGE    /* 503, 504 and broken connections. */
 };
 

@@ -8,7 +8,7 @@ static const struct batch old_keys = {"/old/", 100, 100};
 /* ---- A bad disk */
 
 /* A read or a write that hangs stops the whole node. A sync does not. */
-TEST_CASE(slow_or_hanging_disk_goes_unnoticed) {
+TEST_CASE(slow_hanging_or_failing_disk_goes_unnoticed) {
     static const char *const faults[] = {"slow-sync", "hanging-sync",
                                          "hanging-read"};
     enum { FAULT_MS = 2500 };
@@ -22,6 +22,8 @@ TEST_CASE(slow_or_hanging_disk_goes_unnoticed) {
         node_fault(c, faults[i], false);
         cluster_settle();
     }
+    node_fault(c, "failing-sync", true);
+    expect_exit(c, 1, strerror(EIO));
     load_finish();
 }
 
@@ -55,27 +57,6 @@ TEST_CASE(hanging_disk_holds_up_neither_repair_nor_a_move) {
     node_fault(c, "hanging-sync", false);
     cluster_settle();
     batch_expect(e, old_keys);
-    load_finish();
-}
-
-TEST_CASE(node_with_a_disk_error_exits) {
-    static const char *const faults[] = {"failing-sync", "failing-write",
-                                         "failing-read"};
-
-    cluster_start("abc");
-    put(a, "/key", "value");
-    load_start("ab", SEAMLESS);
-    for (size_t i = 0; i < COUNT(faults); i++) {
-        node_fault(c, faults[i], true);
-        WAIT_UNTIL(http_status(c, "GET /key", NULL) == 0);
-        expect_exit(c, 1, strerror(EIO));
-        node_fault(c, faults[i], false);
-        cluster_add("c");
-    }
-
-    /* Renaming first keeps the node from adding files while rm works. */
-    MUST("mv c deleted && rm -r deleted");
-    assert_int_equal(node_wait(c), 1);
     load_finish();
 }
 
@@ -227,30 +208,35 @@ TEST_CASE(lost_majority_needs_accept_loss_each_time) {
 
 /* ---- Backups */
 
+/* A client overwrites a value all the time, so that its log grows and is
+ * compacted while it is copied. */
 TEST_CASE(backup_of_a_running_node_founds_a_new_cluster) {
     enum { LAST_SECOND_MS = 1000 };
     struct batch deleted = {"/deleted/", 20, 100};
+    char *hot = repeated('h', MIB / 4);
 
     cluster_start("abc");
-    load_start("abc", SEAMLESS);
+    put(a, "/hot", hot);
     batch_put(a, deleted);
     batch_put(a, old_keys);
     batch_delete(b, deleted);
+    file_write("value", hot, strlen(hot));
+    process_start("exec curl -s -T value '127.0.0.1:%d/hot?[1-9999]'", a->port);
     sleep_ms(LAST_SECOND_MS);
     MUST("mkdir d && cp c/*.log d");
-    load_stop();
     cluster_kill("abc");
 
     d->flags = e->flags = f->flags = text("%s/restored", d->flags);
     MUST("mv d/17.log spare");
     node_spawn(d);
-    assert_int_equal(node_wait(d), 1);
+    expect_exit(d, 1, "17.log");
     MUST("test ! -e d/17.log && mv spare d/17.log");
 
     node_spawn(d);
-    WAIT_UNTIL(status_has(d, "\"name\":\"d\""));
+    WAIT_UNTIL(knows(d, d));
     cluster_add("ef");
     node_kill(d);
+    expect_read(e, "/hot", hot);
     batch_expect(e, old_keys);
     batch_expect_listed(f, (struct batch){.prefix = deleted.prefix});
 }

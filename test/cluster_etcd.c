@@ -193,7 +193,7 @@ TEST_CASE(moving_on_a_restored_etcd_does_not_undo_a_join) {
 
     cluster_spawn("acd");
     WAIT_UNTIL(node_logged(d, ADVICE) > 0);
-    WAIT_UNTIL(status_has(c, "\"name\":\"d\""));
+    WAIT_UNTIL(knows(c, d));
 }
 
 /* Node c misses two epochs and loses its logs, and etcd is restored to the view
@@ -265,7 +265,7 @@ TEST_CASE(view_of_another_cluster_is_left_alone) {
     load_start("abc", SEAMLESS);
     d->flags = text("%s/other", d->flags);
     node_spawn(d);
-    WAIT_UNTIL(status_has(d, "\"name\":\"d\""));
+    WAIT_UNTIL(knows(d, d));
     etcdctl("put estoraje/view <d/view");
     char *view = etcdctl(GET_VIEW);
 

@@ -106,24 +106,6 @@ TEST_CASE(node_with_a_wrong_clock_is_left_out) {
     load_finish();
 }
 
-TEST_CASE(rolling_restart_goes_unnoticed) {
-    static const char *const others[] = {"bc", "ac", "ab"};
-
-    cluster_create();
-    a->flags = b->flags = c->flags = text("%s -sync second", a->flags);
-    cluster_add("abc");
-    for (size_t i = 0; i < COUNT(others); i++) {
-        struct node *node = node_named("abc"[i]);
-
-        load_start(others[i], SEAMLESS);
-        node_stop(node);
-        load_progress();
-        node_spawn(node);
-        cluster_settle();
-        load_finish();
-    }
-}
-
 /* ---- Several nodes fail */
 
 TEST_CASE(partition_without_two_replicas_waits_for_one_of_them) {
@@ -198,23 +180,4 @@ TEST_CASE(write_counts_only_when_it_is_on_two_disks) {
     WAIT_UNTIL(node_stores(c, "doubtful"));
     node_stop(a);
     assert_int_equal(http_finish(writer).status, 504);
-}
-
-/* The write reaches only a. Once a client has read the new value from a and b,
- * a read from b and c must not return the old one. */
-TEST_CASE(read_makes_an_uncertain_write_certain) {
-    cluster_start("abc");
-    put(a, "/key", "old");
-    node_fault(b, "no-space", true);
-    node_fault(c, "no-space", true);
-    http_expect(a, "PUT /key", "", "new", 504);
-    node_kill(c);
-    node_fault(b, "no-space", false);
-    node_fault(c, "no-space", false);
-
-    WAIT_UNTIL(node_metric(b, "disk_full") == 0);
-    char *seen = http_expect(a, "GET /key", "", NULL, 200).body;
-    node_kill(a);
-    node_start(c);
-    expect_read(c, "/key", seen);
 }

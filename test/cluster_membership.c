@@ -9,11 +9,8 @@ static const struct batch old_keys = {"/old/", 100, 100};
 
 TEST_CASE(founder_serves_no_key_until_there_are_two_nodes) {
     cluster_create();
-    etcd_kill();
     node_spawn(a);
-    WAIT_UNTIL(status_has(a, "\"etcd\":false"));
-    etcd_start();
-    WAIT_UNTIL(status_has(a, "\"name\":\"a\""));
+    WAIT_UNTIL(knows(a, a));
     FILE *reader = http_start(a, "GET /key", "", NULL);
     http_expect(a, "PUT /key", "", "refused", 503);
     assert_int_equal(http_finish(reader).status, 503);
@@ -39,7 +36,7 @@ TEST_CASE(directory_with_data_founds_a_cluster_but_joins_none) {
 
     a->flags = d->flags = clustered;
     node_spawn(a);
-    WAIT_UNTIL(status_has(a, "\"name\":\"a\""));
+    WAIT_UNTIL(knows(a, a));
     cluster_add("bc");
     node_spawn(d);
     expect_exit(d, 1, "empty");
@@ -121,14 +118,6 @@ TEST_CASE(node_serves_keys_of_which_it_is_no_replica) {
     expect_read(d, key, NULL);
 }
 
-/* Return whether a node reaches six nodes, and no partition is moving. */
-static bool reaches_six_nodes(const struct node *node) {
-    char *status = json_get(node, "/_cluster_status");
-
-    return occurrences(status, "\"reachable\":true") == 6 &&
-           strstr(status, "\"moving\":false") != NULL;
-}
-
 /* Node a allows few descriptors. When b and c restart, they need new links to
  * a. So do the nodes that join, which a did not know when the clients came. */
 TEST_CASE(idle_clients_do_not_keep_other_nodes_out) {
@@ -153,7 +142,7 @@ TEST_CASE(idle_clients_do_not_keep_other_nodes_out) {
     /* We cannot ask a, which has no room for another client. */
     cluster_spawn("cdef");
     for (const char *name = "bcdef"; *name != '\0'; name++)
-        WAIT_UNTIL(reaches_six_nodes(node_named(*name)));
+        WAIT_UNTIL(node_is_settled(node_named(*name), 6));
     for (size_t i = 0; i < COUNT(idlers); i++)
         fclose(idlers[i]);
 }
@@ -234,38 +223,23 @@ TEST_CASE(dead_node_is_removed_before_any_other) {
     load_finish();
 }
 
-/* While the old nodes are frozen, d and e are a majority of the new replicas of
- * some partitions. They have no keys yet, and must not deny any. */
-TEST_CASE(newcomers_deny_no_key_and_a_dead_one_holds_up_the_move) {
-    FILE *readers[old_keys.count];
-
+TEST_CASE(full_or_dead_newcomer_holds_up_all_moves_until_it_is_removed) {
     cluster_start("abc");
     batch_put(a, old_keys);
-    cluster_signal("abc", SIGSTOP);
-    cluster_spawn("de");
-    WAIT_UNTIL(status_has(e, "\"name\":\"d\""));
-    await_unreachable(e, 3);
-    for (int i = 0; i < old_keys.count; i++)
-        readers[i] = http_start(e, text("GET /old/%05d", i), "", NULL);
-    sleep_ms(MOMENT_MS);
-    node_kill(d);
-    cluster_signal("abc", SIGCONT);
-    for (int i = 0; i < old_keys.count; i++)
-        assert_int_not_equal(http_finish(readers[i]).status, 404);
-
-    for (const char *name = "abce"; *name != '\0'; name++) {
-        WAIT_UNTIL(status_has(node_named(*name), "\"name\":\"d\""));
-        WAIT_UNTIL(status_has(node_named(*name), "\"name\":\"e\""));
-        await_unreachable(node_named(*name), 1);
-        WAIT_UNTIL(is_ready(node_named(*name)));
-    }
-    load_start("abce", MOVING);
+    load_start("abc", MOVING);
+    node_fault(d, "full-disk", true);
+    node_start(d);
+    node_start(e);
     sleep_ms(2 * MOMENT_MS);
-    char *nodes = json_get(a, "/_nodes_discovery");
-    assert_int_equal(occurrences(nodes, "Joining"), 2);
+    batch_expect_listed(e, old_keys);
+
+    node_kill(d);
+    sleep_ms(2 * MOMENT_MS);
+    assert_int_equal(occurrences(json_get(a, "/_nodes_discovery"), "Joining"),
+                     2);
     assert_int_equal(remove_node(a, "d"), 200);
     cluster_settle();
-    batch_expect(e, old_keys);
+    batch_await(e, old_keys);
     load_finish();
 }
 

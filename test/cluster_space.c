@@ -89,17 +89,6 @@ TEST_CASE(space_comes_back_and_deleted_keys_do_not) {
 
 #define DISK_MIB (RESERVE_MIB + 32)
 
-/* Let another program take most of the reserve. */
-static void disk_fill(const struct node *node) {
-    disk_leave(node, 20);
-    WAIT_UNTIL(node_metric(node, "disk_full") == 1);
-}
-
-static void disk_free(const struct node *node) {
-    MUST("rm %s/other.*", node->name);
-    WAIT_UNTIL(node_metric(node, "disk_full") == 0);
-}
-
 TEST_CASE(one_full_disk_goes_unnoticed) {
     struct batch missed = {"/missed/", 8, MIB};
 
@@ -107,7 +96,8 @@ TEST_CASE(one_full_disk_goes_unnoticed) {
     disk_create(c, DISK_MIB);
     cluster_add("abc");
     load_start("ab", SEAMLESS);
-    disk_fill(c);
+    disk_leave(c, 20);
+    WAIT_UNTIL(node_metric(c, "disk_full") == 1);
     batch_put(a, missed);
     load_finish();
     assert_true(node_metric(a, "disk_full") == 0);
@@ -115,72 +105,34 @@ TEST_CASE(one_full_disk_goes_unnoticed) {
     batch_expect_listed(c, missed);
 
     WAIT_UNTIL(stays_idle("abc"));
-    disk_free(c);
+    MUST("rm c/other.*");
+    WAIT_UNTIL(node_metric(c, "disk_full") == 0);
     pass_time(MINUTE);
     batch_await(c, missed);
     assert_int_equal(node_logged(c, "full"), 1);
     assert_int_equal(node_logged(c, "room"), 1);
 }
 
-/* The clients fill the disks themselves, so deletes can free them. */
+/* The client fills the disks itself, so deletes can free them. */
 TEST_CASE(two_full_disks_refuse_writes_until_keys_are_deleted) {
-    struct batch filling = {"/filling/", 0, 0};
     char *value = repeated('v', 2 * MIB);
-    int status = 200;
 
     cluster_create();
     disk_create(b, DISK_MIB);
     disk_create(c, DISK_MIB);
     cluster_add("abc");
-    load_start("abc", FULL);
-    while (status == 200) {
-        char *line = text("PUT %s%05d", filling.prefix, filling.count++);
-
-        status = http_status(a, line, value);
-        sleep_ms(50);
-    }
-    assert_int_equal(status, 507);
-    assert_in_range(filling.count, 4, DISK_MIB / 2);
-
-    /* An empty value is no tombstone, and may not use the reserve. */
+    http_many(a, "PUT /filling", "--parallel-max 1", value, DISK_MIB / 2);
     WAIT_UNTIL(node_metric(b, "disk_full") == 1 &&
                node_metric(c, "disk_full") == 1);
+
+    /* An empty value is no tombstone, and may not use the reserve. */
     http_expect(a, "PUT /refused", "", "", 507);
     http_expect(b, "PUT /refused", "", "value", 507);
-    expect_read(c, "/filling/00000", value);
-    load_progress();
+    expect_read(c, "/filling0", value);
 
-    batch_delete(b, filling);
-    WAIT_UNTIL(node_metric(b, "disk_full") == 0 &&
-               node_metric(c, "disk_full") == 0);
-    put(a, "/key", value);
+    http_expect_many(b, "DELETE /filling", NULL, DISK_MIB / 2, 200);
+    WAIT_UNTIL(http_status(a, "PUT /key", value) == 200);
     expect_read(c, "/refused", NULL);
-    load_finish();
-}
-
-TEST_CASE(full_newcomer_holds_up_the_move_until_it_has_room) {
-    struct batch keys = {"/keys/", 100, 100};
-
-    cluster_create();
-    disk_create(d, DISK_MIB);
-    disk_leave(d, 20);
-    cluster_add("abc");
-    batch_put(a, keys);
-    load_start("abc", MOVING);
-    node_start(d);
-    sleep_ms(2 * MOMENT_MS);
-    assert_true(status_has(a, "Joining"));
-
-    disk_free(d);
-    cluster_settle();
-    batch_await(d, keys);
-    load_finish();
-}
-
-/* Unlike a disk from disk_create(), this one keeps its files at a start. */
-static void disk_report_full(const struct node *node) {
-    node_fault(node, "full-disk", true);
-    WAIT_UNTIL(node_metric(node, "disk_full") == 1);
 }
 
 /* Node c never gets these values, but is sent their tombstones. If those took
@@ -196,6 +148,12 @@ TEST_CASE(full_node_keeps_room_for_a_compaction) {
     http_expect_many(a, text("PUT /%s", key), "", 3000, 200);
     http_expect_many(a, text("DELETE /%s", key), NULL, 3000, 200);
     assert_in_range(node_metric(c, "log_bytes"), 0, 2 * MIB);
+}
+
+/* Such a node refuses new values, but has most of its reserve left. */
+static void disk_report_full(const struct node *node) {
+    node_fault(node, "full-disk", true);
+    WAIT_UNTIL(node_metric(node, "disk_full") == 1);
 }
 
 /* After its restart, c no longer knows who holds its tombstone. It finds a

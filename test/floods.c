@@ -178,7 +178,7 @@ TEST_CASE(million_keys_move_and_then_cost_nothing) {
 
     a->flags = b->flags;
     node_spawn(a);
-    WAIT_UNTIL(status_has(a, "\"name\":\"a\""));
+    WAIT_UNTIL(knows(a, a));
     node_start(b);
     WAIT_UNTIL(is_ready(a));
     load_start("ab", MOVING);

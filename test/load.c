@@ -24,9 +24,7 @@ static int upload(const struct node *node, const char *line, size_t len) {
     FILE *connection = http_connect(node);
 
     assert_true(http_send(connection, line, "", noise, len));
-    int status = http_receive(connection, false).status;
-    fclose(connection);
-    return status;
+    return http_finish(connection).status;
 }
 
 /* Expect a response to have the first `len` bytes of the noise, and free it. */
@@ -141,7 +139,7 @@ TEST_CASE(upload_may_wait_for_its_turn_while_small_values_pass) {
     expect_noise(http(node, "GET /key", "", NULL), VALUE_MAX);
 }
 
-TEST_CASE(request_that_cannot_finish_fails_after_five_seconds) {
+TEST_CASE(write_that_cannot_be_synced_fails_after_five_seconds) {
     struct node *node = node_run("");
 
     node_fault(node, "hanging-sync", true);

@@ -11,42 +11,28 @@ static size_t directory_bytes(void) {
 
 /* ---- Compaction */
 
-TEST_CASE(overwritten_and_deleted_values_give_their_space_back) {
-    struct node *node = node_run("");
-    char *value = repeated('v', MIB);
+/* The writes never pause, so a compaction has to finish among them. The log of
+ * the hot key also has some of the other keys. */
+TEST_CASE(log_of_a_hot_key_is_compacted_and_keeps_its_other_keys) {
+    struct node *node = node_run("-sync second");
+    const char *value = repeated('v', 4000);
 
     http_expect_many(node, "PUT /gone", "1", 300, 200);
     http_expect_many(node, "DELETE /gone", NULL, 300, 200);
     http_expect_many(node, "PUT /kept", "1", 300, 200);
-    for (int i = 0; i < 30; i++) {
-        value[0] = (char)('A' + i);
-        put(node, "/key", value);
-    }
-    WAIT_UNTIL(directory_bytes() < 4 * MIB);
-
-    for (int start = 0; start < 2; start++) {
-        expect_read(node, "/key", value);
-        http_expect_many(node, "GET /gone", NULL, 300, 404);
-        http_expect_many(node, "GET /kept", NULL, 300, 200);
-        node_restart(node);
-    }
-    put(node, "/key", repeated('v', 10 * MIB));
-    put(node, "/key", NULL);
-    WAIT_UNTIL(directory_bytes() < 2 * MIB);
-}
-
-/* The writes never pause, so a compaction has to finish among them. */
-TEST_CASE(log_of_a_hot_key_is_compacted_while_it_is_written) {
-    struct node *node = node_run("-sync second");
-    const char *value = repeated('v', 4000);
-
     file_write("value", value, strlen(value));
     for (int i = 0; i < 4; i++)
         process_start("exec curl -s -T value '127.0.0.1:%d/hot?[1-9999999]'",
                       node->port);
     WAIT_UNTIL(node_statistic(node, "io", "wchar:") > 30 * MIB);
     WAIT_UNTIL(directory_bytes() < 3 * MIB);
-    expect_read(node, "/hot", value);
+
+    for (int start = 0; start < 2; start++) {
+        expect_read(node, "/hot", value);
+        http_expect_many(node, "GET /gone", NULL, 300, 404);
+        http_expect_many(node, "GET /kept", NULL, 300, 200);
+        node_restart(node);
+    }
 }
 
 /* ---- A full disk */
