@@ -1,10 +1,11 @@
 /*
  * cluster.c - etcd, clusters and load. See cluster.h.
  *
- * Each key of the load has one client, which makes one request at a time and
- * never writes the same value twice. So the client knows what a read must
- * return: the latest value that it has written or read. The only exception is a
- * write whose outcome is unknown, which may take effect once, at any time.
+ * The load is one client, which makes one request at a time and never writes
+ * the same value twice. So the client knows what a read must return: the latest
+ * value that it has written or read. The only exception is a write whose
+ * outcome is unknown, which may take effect once, at any time. Clients that
+ * race for a key are left to the simulation.
  */
 #include "cluster.h"
 
@@ -264,11 +265,10 @@ void batch_await(const struct node *node, struct batch batch) {
 
 /* ---- Load */
 
-#define CLIENTS    4
-#define KEYS       16   /* Each client has so many. */
+#define KEYS       64
 #define WRITES_MAX 1000 /* No test writes a key so often. */
-#define PROGRESS   10   /* The number of writes in load_progress(). */
-#define PACE_MS    40
+#define PROGRESS   16   /* The number of writes in load_progress(). */
+#define PACE_MS    5
 
 /* The contract allows pauses of 0.5 s and 1 s, and ends a request after 5 s.
  * The tests share two cores and one disk, so each request gets this much more.
@@ -294,29 +294,27 @@ struct key {
     int uncertain[WRITES_MAX];
 };
 
-static struct client {
+static struct load {
     pthread_t thread;
-    unsigned seed;
+    const char *names;
+    enum tolerance tolerance;
     struct key keys[KEYS];
+    _Atomic bool is_running;
     _Atomic int acknowledged;
-} clients[CLIENTS];
-
-static _Atomic bool load_is_running;
-static const char *load_names;
-static enum tolerance load_tolerance;
-static char *_Atomic violation; /* It describes a wrong response, or is NULL. */
+    char *_Atomic violation; /* It describes a wrong response, or is NULL. */
+} load;
 
 static bool is_tolerated(const char *method, int status) {
     bool is_read = strcmp(method, "GET") == 0;
+    bool is_unavailable = status == 503 || status == 504;
 
-    if (status == 404)
-        return is_read;
-    if (status == 503 || status == 504)
-        return load_tolerance == OUTAGE ||
-               (load_tolerance == FLOODED && !is_read);
-    if (status == 0)
-        return load_tolerance == OUTAGE;
-    return status == 200;
+    if (status == 200 || (status == 404 && is_read))
+        return true;
+    if (load.tolerance == FLOODED)
+        return is_unavailable && !is_read;
+    if (load.tolerance == OUTAGE)
+        return is_unavailable || status == 0;
+    return false;
 }
 
 /* Return the text of a value. Some need several packets. */
@@ -325,142 +323,111 @@ static char *value_print(int value) {
 }
 
 /* Make a request about a key, and check its status and its duration. */
-static struct response client_request(struct client *client,
-                                      const struct node *node,
-                                      const struct key *key, const char *method,
-                                      const char *body) {
-    char *line =
-        text("%s /load/%td/%td", method, client - clients, key - client->keys);
+static struct response key_request(const struct key *key,
+                                   const struct node *node, const char *method,
+                                   const char *body) {
+    char *line = text("%s /load/%td", method, key - load.keys);
     int64_t began_at = now_ms();
     struct response response = http(node, line, "", body);
-    int64_t duration_ms = now_ms() - began_at;
+    int duration_ms = (int)(now_ms() - began_at);
 
-    if (duration_ms > pause_limits_ms[load_tolerance] + BUSY_MACHINE_MS)
-        violation =
-            text("%s on %s took %d ms", line, node->name, (int)duration_ms);
+    if (duration_ms > pause_limits_ms[load.tolerance] + BUSY_MACHINE_MS)
+        load.violation =
+            text("%s on %s took %d ms", line, node->name, duration_ms);
     if (!is_tolerated(method, response.status))
-        violation = text("%s on %s got %d %s", line, node->name,
-                         response.status, response.body);
-    free(line);
+        load.violation = text("%s on %s got %d %s", line, node->name,
+                              response.status, response.body);
     return response;
 }
 
-/* Judge the value that a read has returned. */
-static void key_observe(struct key *key, int value, const struct node *node) {
-    if (value == key->current)
+/* Read a key, and judge its value. */
+static void key_read(struct key *key, const struct node *node) {
+    struct response response = key_request(key, node, "GET", NULL);
+    int value = response.status == 200 ? atoi(response.body) : ABSENT;
+
+    if (response.status != 200 && response.status != 404)
         return;
-    if (value < 0 || value > key->last_sent || key->uncertain[value] == 0) {
-        violation = text("a read on %s got the value %d instead of %d",
-                         node->name, value, key->current);
-        return;
+    bool was_sent = value > ABSENT && value <= key->last_sent &&
+                    strcmp(response.body, value_print(value)) == 0;
+    if (response.status == 200 && !was_sent) {
+        load.violation = text("a read on %s got garbage", node->name);
+    } else if (value != key->current && key->uncertain[value] == 0) {
+        load.violation = text("a read on %s got the value %d instead of %d",
+                              node->name, value, key->current);
+    } else if (value != key->current) {
+        key->uncertain[value]--;
+        key->current = value;
     }
-    key->uncertain[value]--;
-    key->current = value;
-}
-
-static void client_read(struct client *client, const struct node *node,
-                        struct key *key) {
-    struct response response = client_request(client, node, key, "GET", NULL);
-
-    if (response.status == 404)
-        key_observe(key, ABSENT, node);
-    if (response.status == 200) {
-        int value = atoi(response.body);
-        char *expected = value_print(value);
-
-        if (value == ABSENT || strcmp(response.body, expected) != 0)
-            violation = text("a read on %s got garbage", node->name);
-        key_observe(key, value, node);
-        free(expected);
-    }
-    response_free(response);
 }
 
 /* Write the key's next value. One write in four is a delete. */
-static void client_write(struct client *client, const struct node *node,
-                         struct key *key) {
-    bool is_delete = rand_r(&client->seed) % 4 == 0;
+static void key_write(struct key *key, const struct node *node) {
+    bool is_delete = random() % 4 == 0;
 
     if (key->last_sent == WRITES_MAX - 1)
         return;
     int value = is_delete ? ABSENT : ++key->last_sent;
     char *body = is_delete ? NULL : value_print(value);
-    struct response response =
-        client_request(client, node, key, is_delete ? "DELETE" : "PUT", body);
+    int status =
+        key_request(key, node, is_delete ? "DELETE" : "PUT", body).status;
 
-    if (response.status == 200) {
+    if (status == 200) {
         key->current = value;
-        client->acknowledged++;
+        load.acknowledged++;
     }
-    if (response.status == 504 || response.status == 0)
+    if (status == 504 || status == 0)
         key->uncertain[value]++;
-    response_free(response);
-    free(body);
 }
 
-/* A load balancer would drop a node that is not ready, even for a moment. */
-static void client_probe(const struct node *node) {
-    if (load_tolerance != SEAMLESS && load_tolerance != MOVING)
-        return;
-    if (!is_ready(node))
-        violation = text("node %s was not ready", node->name);
-}
-
-static const struct node *client_choose_node(struct client *client) {
-    size_t choice = (size_t)rand_r(&client->seed) % strlen(load_names);
-
-    return node_named(load_names[choice]);
+static const struct node *load_choose_node(void) {
+    return node_named(load.names[(size_t)random() % strlen(load.names)]);
 }
 
 /* The first read sees a loss before the write hides it, and the second read
- * sees a replica that lags. The first round through the keys is not paced. */
-static void *client_main(void *argument) {
-    struct client *client = argument;
+ * sees a replica that lags. */
+static void *load_main(void *unused) {
+    bool must_be_ready = load.tolerance == SEAMLESS || load.tolerance == MOVING;
 
-    for (int i = 0; load_is_running; i++) {
-        struct key *key = &client->keys[i % KEYS];
+    for (int i = 0; load.is_running; i = (i + 1) % KEYS) {
+        const struct node *probed = load_choose_node();
 
-        client_read(client, client_choose_node(client), key);
-        client_write(client, client_choose_node(client), key);
-        client_read(client, client_choose_node(client), key);
-        client_probe(client_choose_node(client));
-        if (i >= KEYS)
-            sleep_ms(PACE_MS);
+        key_read(&load.keys[i], load_choose_node());
+        key_write(&load.keys[i], load_choose_node());
+        key_read(&load.keys[i], load_choose_node());
+
+        /* A load balancer would drop a node that is unready for a moment. */
+        if (must_be_ready && !is_ready(probed))
+            load.violation = text("node %s was not ready", probed->name);
+        sleep_ms(PACE_MS);
     }
-    return NULL;
+    return unused;
 }
 
 static void load_join(void) {
-    if (!load_is_running)
+    if (!load.is_running)
         return;
-    load_is_running = false;
-    for (int i = 0; i < CLIENTS; i++)
-        pthread_join(clients[i].thread, NULL);
+    load.is_running = false;
+    pthread_join(load.thread, NULL);
 }
 
-/* Forget the previous test. If it has failed, its clients are still running. */
+/* Forget the previous test. If it has failed, its client is still running. */
 static void load_reset(void) {
     load_join();
-    for (unsigned i = 0; i < CLIENTS; i++)
-        clients[i] = (struct client){.seed = i};
-    violation = NULL;
+    load = (struct load){0};
 }
 
 static void load_wait_for_writes(int count) {
-    for (int i = 0; i < CLIENTS; i++)
-        clients[i].acknowledged = 0;
-    for (int i = 0; i < CLIENTS; i++)
-        WAIT_UNTIL(clients[i].acknowledged >= count || violation != NULL);
-    EXPECT(violation == NULL, "%s", violation);
+    load.acknowledged = 0;
+    WAIT_UNTIL(load.acknowledged >= count || load.violation != NULL);
+    EXPECT(load.violation == NULL, "%s", load.violation);
 }
 
 void load_start(const char *names, enum tolerance tolerance) {
-    assert_false(load_is_running);
-    load_names = names;
-    load_tolerance = tolerance;
-    load_is_running = true;
-    for (struct client *each = clients; each < clients + CLIENTS; each++)
-        assert_false(pthread_create(&each->thread, NULL, client_main, each));
+    assert_false(load.is_running);
+    load.names = names;
+    load.tolerance = tolerance;
+    load.is_running = true;
+    assert_int_equal(pthread_create(&load.thread, NULL, load_main, NULL), 0);
     load_wait_for_writes(KEYS);
 }
 
@@ -471,17 +438,15 @@ void load_progress(void) {
 void load_stop(void) {
     load_progress();
     load_join();
-    EXPECT(violation == NULL, "%s", violation);
+    EXPECT(load.violation == NULL, "%s", load.violation);
 }
 
 void load_finish(void) {
     load_stop();
-    load_tolerance = SEAMLESS;
+    load.tolerance = SEAMLESS;
     for (const char *name = running_names(); *name != '\0'; name++) {
-        for (struct client *each = clients; each < clients + CLIENTS; each++) {
-            for (int k = 0; k < KEYS; k++)
-                client_read(each, node_named(*name), &each->keys[k]);
-            EXPECT(violation == NULL, "%s", violation);
-        }
+        for (int i = 0; i < KEYS && load.violation == NULL; i++)
+            key_read(&load.keys[i], node_named(*name));
     }
+    EXPECT(load.violation == NULL, "%s", load.violation);
 }

@@ -1,5 +1,5 @@
 /*
- * cluster.h - etcd, a cluster of six nodes at most, and clients that check it.
+ * cluster.h - etcd, a cluster of up to six nodes, and a client that checks it.
  *
  * The nodes are called a to f. A function that takes `names` works on the nodes
  * whose letters are in that string. A typical test reads like this:
@@ -111,11 +111,11 @@ void batch_expect_listed(const struct node *node, struct batch batch);
  * no key, so only repair can bring them there. */
 void batch_await(const struct node *node, struct batch batch);
 
-/* ---- Load. A few threads write, delete and read keys of their own through the
- * named nodes. Whatever else happens, the test fails if they see an old value,
- * miss an acknowledged write or delete, or see a write that was refused. */
+/* ---- Load. A client in another thread writes, deletes and reads keys through
+ * the named nodes. The test always fails if the client sees an old value,
+ * misses an acknowledged write or delete, or sees a write that was refused. */
 
-/* What else the clients may see. */
+/* What else the client may see. */
 enum tolerance {
     SEAMLESS, /* No error, no node that is not ready, no pause of 0.5 s. */
     MOVING,   /* The same, but no pause of a second. */
@@ -123,14 +123,14 @@ enum tolerance {
     OUTAGE    /* 503, 504 and broken connections. */
 };
 
-/* Start the clients, and return once they have written all of their keys. A
- * second load in the same test goes on with the same keys. */
+/* Start the client, and return once it has written all of its keys. A second
+ * load in the same test goes on with the same keys. */
 void load_start(const char *names, enum tolerance tolerance);
 
-/* Wait until each client has had a number of further writes acknowledged. */
+/* Wait until the client has had a number of further writes acknowledged. */
 void load_progress(void);
 
-/* Wait for progress, stop the clients, and judge what they have seen. */
+/* Wait for progress, stop the client, and judge what it has seen. */
 void load_stop(void);
 
 /* Call load_stop(), and then read all keys through each running node. */

@@ -671,10 +671,10 @@ static int sandbox_destroy(void **state) {
 
 /* A failed assertion jumps out of this function, and leaves has_failed set. */
 static void test_run(void **state) {
-    const struct test *test = *state;
+    void (**function)(void) = *state;
 
     sandbox.has_failed = true;
-    test->function();
+    (*function)();
     for (int i = 0; i < sandbox.node_count; i++) {
         if (sandbox.nodes[i].pid != 0)
             node_kill(&sandbox.nodes[i]);
@@ -688,12 +688,18 @@ void test_skip(const char *reason) {
     skip();
 }
 
-static struct test tests[TESTS_MAX];
+static struct CMUnitTest tests[TESTS_MAX];
 static size_t test_count;
 
-void test_register(struct test test) {
+void test_register(const char *name, void (*function)(void)) {
+    static void (*functions[TESTS_MAX])(void);
+
     assert(test_count < TESTS_MAX);
-    tests[test_count++] = test;
+    functions[test_count] = function;
+    tests[test_count] =
+        (struct CMUnitTest){name, test_run, sandbox_create, sandbox_destroy,
+                            &functions[test_count]};
+    test_count++;
 }
 
 /* etcd refuses to start if a variable and a flag set the same option, and curl
@@ -732,12 +738,8 @@ int main(void) {
     srandom((unsigned)getpid());
     setvbuf(stdout, NULL, _IOLBF, 0);
 
-    struct CMUnitTest list[test_count];
-    for (size_t i = 0; i < test_count; i++)
-        list[i] = (struct CMUnitTest){tests[i].name, test_run, sandbox_create,
-                                      sandbox_destroy, &tests[i]};
     cmocka_set_test_filter(setting("ONLY", "*"));
     int failures =
-        _cmocka_run_group_tests("tests", list, test_count, NULL, NULL);
+        _cmocka_run_group_tests("tests", tests, test_count, NULL, NULL);
     return failures == 0 ? 0 : 1;
 }

@@ -45,20 +45,15 @@
 
 /* ---- Tests */
 
-struct test {
-    const char *name;
-    void (*function)(void);
-};
-
 /* Define a test, and register it for the harness's main(). The body follows. */
 #define TEST_CASE(name)                                              \
     static void name(void);                                          \
     __attribute__((constructor)) static void name##_register(void) { \
-        test_register((struct test){#name, name});                   \
+        test_register(#name, name);                                  \
     }                                                                \
     static void name(void)
 
-void test_register(struct test test);
+void test_register(const char *name, void (*function)(void));
 
 /* End the current test as skipped, and say why. */
 void test_skip(const char *reason);
