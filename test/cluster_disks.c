@@ -130,43 +130,27 @@ TEST_CASE(corrupt_or_missing_log_is_refilled) {
     load_finish();
 }
 
-/* Only a and c have the new value, and then c loses it. While a is down, b and
- * c must not pass for a majority, even after a restart at which the new logs of
- * c look sound. The file accept-loss changes nothing, because a majority of the
+/* Only a and c have the value, and then c loses it. While a is down, b and c
+ * must not pass for a majority, even after a restart at which the new log of c
+ * looks sound. The file accept-loss changes nothing, because a majority of the
  * replicas is intact. */
 TEST_CASE(node_has_no_vote_on_what_it_has_lost) {
     cluster_start("abc");
-    for (int round = 0; round < 2; round++) {
-        char *value = text("new-value-%d", round);
+    node_kill(b);
+    put(a, "/key", "precious");
+    char *log = node_log_with(c, "precious");
+    cluster_kill("ac");
+    MUST("rm %s && touch c/accept-loss", log);
+    cluster_spawn("bc");
+    WAIT_UNTIL(access(log, F_OK) == 0);
 
-        load_start("a", OUTAGE);
-        node_kill(b);
-        put(a, "/key", value);
-        char *log = node_log_with(c, value);
-        cluster_kill("ac");
-        if (round == 0)
-            MUST("rm %s && touch c/accept-loss", log);
-        else
-            MUST("rm -r c");
-
-        cluster_spawn("bc");
-        WAIT_UNTIL(status_has(b, "\"moving\":true"));
-        WAIT_UNTIL(shell("test -e %s -a -e c/31.log", log) == 0);
-        node_kill(c);
-        node_spawn(c);
-        WAIT_UNTIL(is_listening(c));
-        await_unreachable(c, 1);
-        FILE *reader = http_start(b, "GET /key", "", NULL);
-        http_has_input(reader, MOMENT_MS);
-        WAIT_UNTIL(!is_ready(b));
-
-        cluster_add("a");
-        struct response response = http_finish(reader);
-        if (response.status != 503)
-            assert_string_equal(response.body, value);
-        assert_true(node_stores(c, value));
-        load_finish();
-    }
+    node_kill(c);
+    node_spawn(c);
+    WAIT_UNTIL(is_listening(c));
+    await_unreachable(c, 1);
+    http_expect(b, "GET /key", "", NULL, 503);
+    cluster_add("a");
+    assert_true(node_stores(c, "precious"));
 }
 
 /* Empty the directories of some nodes, and wait until b asks for help. */

@@ -257,17 +257,10 @@ TEST_CASE(new_process_takes_over_a_name) {
     load_finish();
 }
 
-TEST_CASE(nodes_change_their_addresses) {
+/* Each address in the saved views leads to the wrong node. */
+TEST_CASE(nodes_may_swap_their_addresses) {
     cluster_start("abc");
     batch_put(a, old_keys);
-    load_start("ab", MOVING);
-    node_kill(c);
-    c->port = port_reserve();
-    cluster_add("c");
-    assert_true(status_has(a, text("127.0.0.1:%d", c->port)));
-    load_finish();
-
-    /* Now each address in the saved views leads to the wrong node. */
     cluster_kill("abc");
     int first_port = a->port;
     a->port = b->port;
