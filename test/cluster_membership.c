@@ -225,9 +225,9 @@ TEST_CASE(dead_node_is_removed_before_any_other) {
 
 TEST_CASE(full_or_dead_newcomer_holds_up_all_moves_until_it_is_removed) {
     cluster_start("abc");
+    disk_create(d, 20);
     batch_put(a, old_keys);
     load_start("abc", MOVING);
-    node_fault(d, "full-disk", true);
     node_start(d);
     node_start(e);
     sleep_ms(2 * MOMENT_MS);

@@ -5,8 +5,7 @@
  */
 #include "cluster.h"
 
-#define MINUTE      60
-#define RESERVE_MIB 64
+#define MINUTE 60
 
 /* ---- An idle cluster */
 
@@ -85,19 +84,27 @@ TEST_CASE(space_comes_back_and_deleted_keys_do_not) {
     batch_expect(c, kept);
 }
 
-/* ---- Full disks */
+/* ---- Full disks. The reserve is 64 MiB. A write that is under way may use
+ * half of it, so a disk with 48 MiB left still takes some values. */
 
-#define DISK_MIB (RESERVE_MIB + 32)
+static void cluster_start_on_small_disks(const char *names) {
+    cluster_create();
+    for (const char *name = names; *name != '\0'; name++)
+        disk_create(node_named(*name), 128);
+    cluster_add(names);
+}
+
+static void disk_fill(const struct node *node, size_t free_mib) {
+    disk_leave(node, free_mib);
+    WAIT_UNTIL(node_metric(node, "disk_full") == 1);
+}
 
 TEST_CASE(one_full_disk_goes_unnoticed) {
     struct batch missed = {"/missed/", 8, MIB};
 
-    cluster_create();
-    disk_create(c, DISK_MIB);
-    cluster_add("abc");
+    cluster_start_on_small_disks("abc");
     load_start("ab", SEAMLESS);
-    disk_leave(c, 20);
-    WAIT_UNTIL(node_metric(c, "disk_full") == 1);
+    disk_fill(c, 20);
     batch_put(a, missed);
     load_finish();
     assert_true(node_metric(a, "disk_full") == 0);
@@ -115,13 +122,13 @@ TEST_CASE(one_full_disk_goes_unnoticed) {
 
 /* The client fills the disks itself, so deletes can free them. */
 TEST_CASE(two_full_disks_refuse_writes_until_keys_are_deleted) {
+    enum { VALUES = 20 };
     char *value = repeated('v', 2 * MIB);
 
-    cluster_create();
-    disk_create(b, DISK_MIB);
-    disk_create(c, DISK_MIB);
-    cluster_add("abc");
-    http_many(a, "PUT /filling", "--parallel-max 1", value, DISK_MIB / 2);
+    cluster_start_on_small_disks("abc");
+    disk_leave(b, 96);
+    disk_leave(c, 96);
+    http_many(a, "PUT /filling", "--parallel-max 1", value, VALUES);
     WAIT_UNTIL(node_metric(b, "disk_full") == 1 &&
                node_metric(c, "disk_full") == 1);
 
@@ -130,7 +137,7 @@ TEST_CASE(two_full_disks_refuse_writes_until_keys_are_deleted) {
     http_expect(b, "PUT /refused", "", "value", 507);
     expect_read(c, "/filling0", value);
 
-    http_expect_many(b, "DELETE /filling", NULL, DISK_MIB / 2, 200);
+    http_expect_many(b, "DELETE /filling", NULL, VALUES, 200);
     WAIT_UNTIL(http_status(a, "PUT /key", value) == 200);
     expect_read(c, "/refused", NULL);
 }
@@ -140,29 +147,20 @@ TEST_CASE(two_full_disks_refuse_writes_until_keys_are_deleted) {
 TEST_CASE(full_node_keeps_room_for_a_compaction) {
     char *key = repeated('k', 1000);
 
-    cluster_create();
-    disk_create(c, DISK_MIB);
-    cluster_add("abc");
-    disk_leave(c, 5);
-    WAIT_UNTIL(node_metric(c, "disk_full") == 1);
+    cluster_start_on_small_disks("abc");
+    disk_fill(c, 5);
     http_expect_many(a, text("PUT /%s", key), "", 3000, 200);
     http_expect_many(a, text("DELETE /%s", key), NULL, 3000, 200);
     assert_in_range(node_metric(c, "log_bytes"), 0, 2 * MIB);
 }
 
-/* Such a node refuses new values, but has most of its reserve left. */
-static void disk_report_full(const struct node *node) {
-    node_fault(node, "full-disk", true);
-    WAIT_UNTIL(node_metric(node, "disk_full") == 1);
-}
-
 /* After its restart, c no longer knows who holds its tombstone. It finds a
  * newer value that it cannot store, and must not fetch that in every walk. */
 TEST_CASE(full_node_with_an_old_tombstone_stays_idle) {
-    cluster_start("abc");
+    cluster_start_on_small_disks("abc");
     put(a, "/deleted", NULL);
     WAIT_UNTIL(node_stores(c, "deleted"));
-    disk_report_full(c);
+    disk_fill(c, 20);
     put(a, "/deleted", repeated('v', 2 * MIB));
     node_restart(c);
     cluster_settle();
@@ -172,8 +170,8 @@ TEST_CASE(full_node_with_an_old_tombstone_stays_idle) {
 /* Only a has the new value, and is slow to send it. The read must wait for a,
  * because b and the full node c cannot make a quorum of holders. */
 TEST_CASE(read_waits_for_a_slow_holder_if_another_replica_is_full) {
-    cluster_start("abc");
-    disk_report_full(c);
+    cluster_start_on_small_disks("abc");
+    disk_fill(c, 48);
     put(a, "/key", "old");
     node_fault(b, "no-space", true);
     http_expect(a, "PUT /key", "", "new", 504);
@@ -194,15 +192,14 @@ TEST_CASE(read_waits_for_a_slow_holder_if_another_replica_is_full) {
 /* The key is on a and d, and moves to a, b and c. A read needs a majority of
  * those three as well, so a full node has to take the value. */
 TEST_CASE(key_is_readable_while_it_moves_to_two_full_nodes) {
-    cluster_start("abcd");
+    cluster_start_on_small_disks("abcd");
     char *key = key_placed("acd", "b");
-    disk_report_full(b);
-    disk_report_full(c);
+    disk_fill(b, 48);
+    disk_fill(c, 48);
     put(a, key, "value");
     assert_int_equal(remove_node(a, "d"), 200);
     expect_read(a, key, "value");
 
-    node_fault(b, "full-disk", false);
-    node_fault(c, "full-disk", false);
+    MUST("rm [bc]/other.*");
     assert_int_equal(node_wait(d), 0);
 }

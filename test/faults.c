@@ -12,7 +12,6 @@
  *     slow-disk        a sync takes as long as a disk of 20 MB/s needs for all
  *                      that the process has written, to whichever file
  *     no-space         a write fails with ENOSPC, although the disk has space
- *     full-disk        the disk reports 48 MiB of free space, but takes writes
  *     wrong-clock      the time of day is two minutes ahead
  *     traced-reads     the file $FAULTS.trace gets an "a" for each advice to
  *                      prefetch, and an "r" for each read
@@ -35,13 +34,11 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <sys/stat.h>
-#include <sys/statvfs.h>
 #include <time.h>
 #include <unistd.h>
 
 #define SLOW_SECONDS  3
 #define BYTES_PER_US  20
-#define FREE_BYTES    (48 << 20)
 #define WRONG_SECONDS 120
 
 /* Call the function of libc that `name` replaces. */
@@ -121,15 +118,7 @@ static void trace_add(const char *letter) {
     fclose(trace);
 }
 
-/* A program that asks for 64-bit offsets calls these four by these names. */
-int statvfs64(const char *path, struct statvfs64 *info) {
-    int result = REAL(statvfs64)(path, info);
-
-    if (result == 0 && is_on("full-disk"))
-        info->f_bavail = FREE_BYTES / info->f_frsize;
-    return result;
-}
-
+/* A program that asks for 64-bit offsets calls these three by these names. */
 int posix_fadvise64(int fd, off64_t offset, off64_t len, int advice) {
     if (advice == POSIX_FADV_WILLNEED)
         trace_add("a");
