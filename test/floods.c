@@ -164,21 +164,32 @@ static size_t processor_percent(const struct node *node, size_t duration_ms) {
     return used_ns / 10000 / duration_ms;
 }
 
-/* A standalone node takes the keys fastest. It then founds a cluster. */
+/* A standalone node takes the keys fastest, and wrk sends them far faster than
+ * curl. That node then founds a cluster. */
 TEST_CASE(million_keys_move_and_then_cost_nothing) {
     enum { KEYS = 1000000, WALK_PAUSE_MS = 10000, MOVE_MS_MAX = 150000 };
+    const char *new_keys =
+        "prefix, n = '/key' .. os.time(), 0\n"
+        "function request()\n"
+        "    n = n + 1\n"
+        "    return wrk.format('PUT', prefix .. n, nil, 'value')\n"
+        "end\n";
 
     cluster_create();
     a->can_have_faults = b->can_have_faults = false;
     b->flags = text("%s -sync second", b->flags);
     a->flags = "-sync second";
     node_start(a);
-    http_expect_many(a, "PUT /key", "value", KEYS, 200);
+    file_write("new-keys.lua", new_keys, strlen(new_keys));
+    while (node_metric(a, "keys") < KEYS)
+        MUST("wrk -t1 -c64 -d1 -s new-keys.lua http://127.0.0.1:%d >wrk.log",
+             a->port);
     node_stop(a);
 
     a->flags = b->flags;
     node_spawn(a);
     WAIT_UNTIL(knows(a, a));
+    int count = (int)node_metric(a, "keys");
     node_start(b);
     WAIT_UNTIL(is_ready(a));
     load_start("ab", MOVING);
@@ -186,9 +197,9 @@ TEST_CASE(million_keys_move_and_then_cost_nothing) {
          sleep_ms(200))
         assert_true(now_ms() < end);
     load_finish();
-    assert_true(node_metric(b, "keys") >= KEYS);
+    assert_true(node_metric(b, "keys") >= count);
     MUST("test $(curl -fs '127.0.0.1:%d/?list&prefix=key' | wc -l) = %d",
-         b->port, KEYS);
+         b->port, count);
 
     /* The nodes first confirm all keys once more, in the new epoch. */
     WAIT_UNTIL(processor_percent(a, WALK_PAUSE_MS) < 2);
