@@ -37,7 +37,7 @@ list_missing() {
 print_instructions() {
     echo "These are required but missing: $1"
     renamed=$(echo "$1" | sed 's/etcd-[a-z]*/etcd/g; s/libc6-dev/glibc-devel/
-        s/cmocka-dev/cmocka-devel libasan libubsan/; s/iproute2/iproute-tc/')
+        s/cmocka-dev/cmocka-devel libasan libubsan/; s/iproute2/iproute/')
     if [ "$(uname)" != Darwin ]; then
         echo "On Debian or Ubuntu, run as root: apt-get install $1"
         echo "On Fedora, run as root: dnf install $renamed"

@@ -19,14 +19,15 @@ IS_OURS = $(filter file,$(origin ESTORAJE))
 SERVER  = $(if $(IS_OURS),$(SANITIZED))
 PLAIN   = $(if $(IS_OURS),estoraje,$(ESTORAJE))
 
-# The slow programs come first.
-CLUSTERS := $(basename $(notdir $(wildcard test/cluster_*.c)))
-NAMES    := $(CLUSTERS) space api load process storage http placement
-PROGRAMS := $(addprefix build/test/,$(NAMES) floods soak)
+# Each file with a test is a program. The slow ones come first.
+FOUND    := $(basename $(notdir $(shell grep -l '^TEST_CASE' test/*.c)))
+CLUSTERS := $(filter cluster_%,$(FOUND))
+NAMES    := $(CLUSTERS) $(filter-out $(CLUSTERS) floods soak,$(FOUND))
+PROGRAMS := $(FOUND:%=build/test/%)
 JOBS     ?= 6
 
 test: ## Run the tests (or one program: make test-http ONLY='*chunk*')
-	@echo 'The tests take about three minutes on two cores.'
+	@echo 'The tests take about two minutes on two cores.'
 	@$(MAKE) -s -j2 $(SERVER) $(NAMES:%=build/test/%)
 	@$(MAKE) -s -j$(JOBS) --keep-going test-sim $(NAMES:%=test-%)
 	@echo 'No test has failed.'
@@ -40,7 +41,8 @@ soak: build/test/soak plain-server
 
 # The simulation has a low priority, because the other tests run in real time.
 test-sim:
-	@RUNS=300 nice -n 19 $(MAKE) -s -j1 stories sim
+	@mkdir -p build && RUNS=300 nice -n 19 $(MAKE) -s stories sim >build/sim.log 2>&1 \
+	    && echo 'The stories and 300 simulation runs passed.' || ! cat build/sim.log
 
 # Whatever is compiled for the tests waits for this target.
 tools:

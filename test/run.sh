@@ -17,7 +17,7 @@ started=$(date +%s)
 $without_aslr "$1" >"$1.log" 2>&1
 code=$?
 
-# A program that dies, or that finds no test to run, counts as a failed test.
+# A program that dies counts as one more failed test.
 awk -v name="${1##*/}" -v code=$code -v seconds=$(($(date +%s) - started)) '
     /^\[==========\] .* run/ { exit }
     /^\[ RUN      \]/ { output = "" }
