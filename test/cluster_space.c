@@ -171,7 +171,7 @@ TEST_CASE(full_node_with_an_old_tombstone_stays_idle) {
  * because b and the full node c cannot make a quorum of holders. */
 TEST_CASE(read_waits_for_a_slow_holder_if_another_replica_is_full) {
     cluster_start_on_small_disks("abc");
-    disk_fill(c, 48);
+    disk_fill(c, 20);
     put(a, "/key", "old");
     node_fault(b, "no-space", true);
     http_expect(a, "PUT /key", "", "new", 504);
