@@ -195,8 +195,12 @@ TEST_CASE(key_is_readable_while_it_moves_to_two_full_nodes) {
     cluster_start_on_small_disks("abcd");
     char *key = key_placed("acd", "b");
     disk_fill(b, 48);
-    disk_fill(c, 48);
+    disk_fill(c, 20);
     put(a, key, "value");
+
+    /* Node c gets 48 MiB only now, so that it cannot have taken the write. */
+    sleep_ms(MOMENT_MS);
+    MUST("truncate -s -28M c/other.*");
     assert_int_equal(remove_node(a, "d"), 200);
     expect_read(a, key, "value");
 
