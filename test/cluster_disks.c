@@ -118,7 +118,7 @@ TEST_CASE(corrupt_or_missing_log_is_refilled) {
     expect_exit(c, 1, ".corrupt");
     MUST("cmp damaged %s && cmp damaged-again %s", set_aside, log);
 
-    /* One flipped bit makes the title look like that of another version. */
+    /* One flipped bit makes the header look like that of another version. */
     MUST("rm %s && sed -i '1s/^estoraje 4/estoraje 5/' %s", set_aside, log);
     node_spawn(c);
     expect_exit(c, 1, "corrupt");
@@ -163,7 +163,10 @@ static void lose_directories(const char *names) {
 }
 
 TEST_CASE(lost_majority_needs_accept_loss_each_time) {
-    cluster_start("abc");
+    cluster_create();
+    node_spawn(a);
+    WAIT_UNTIL(node_logged(a, "a=Ready") > 0); /* So a has the first slot. */
+    cluster_add("bc");
     batch_put(a, old_keys);
     batch_await(a, old_keys);
 
@@ -179,12 +182,15 @@ TEST_CASE(lost_majority_needs_accept_loss_each_time) {
     expect_read(c, "/absent", NULL);
     load_finish();
 
-    /* The old file does not cover this loss. One new file is enough. */
+    /* The old file does not cover this loss. One new file is enough, and it
+     * gives the votes to nodes that are up. */
     lose_directories("abc");
     sleep_ms(MOMENT_MS);
     assert_true(is_unready_with(b, "accept-loss"));
+    node_kill(a);
     MUST("touch c/accept-loss");
-    cluster_settle();
+    WAIT_UNTIL(is_ready(b));
+    cluster_add("a");
     batch_expect_listed(a, (struct batch){.prefix = "/"});
     put(a, "/key", "value");
     expect_read(b, "/key", "value");

@@ -12,6 +12,7 @@
  *     slow-disk        a sync takes as long as a disk of 20 MB/s needs for all
  *                      that the process has written, to whichever file
  *     no-space         a write fails with ENOSPC, although the disk has space
+ *     over-quota       a write fails with EDQUOT
  *     wrong-clock      the time of day is two minutes ahead
  *     traced-reads     the file $FAULTS.trace gets an "a" for each advice to
  *                      prefetch, and an "r" for each read
@@ -130,6 +131,8 @@ ssize_t pwrite64(int fd, const void *data, size_t len, off64_t offset) {
         return failure(EIO);
     if (is_on("no-space"))
         return failure(ENOSPC);
+    if (is_on("over-quota"))
+        return failure(EDQUOT);
     if (is_on("slow-disk"))
         unsynced_bytes += len;
     return REAL(pwrite64)(fd, data, len, offset);

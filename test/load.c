@@ -156,6 +156,26 @@ TEST_CASE(write_that_cannot_be_synced_fails_after_five_seconds) {
         expect_read(node, "/key", NULL);
 }
 
+/* If the node appended all writes of a flood, a slow disk would be busy with
+ * them long after their clients have given up. */
+TEST_CASE(flood_of_small_writes_leaves_a_bounded_backlog) {
+    struct node *node = node_run("");
+    char *value = repeated('v', 65536);
+    FILE *writers[700];
+
+    node_fault(node, "hanging-sync", true);
+    for (size_t i = 0; i < COUNT(writers); i++)
+        writers[i] = http_start(node, text("PUT /%zu", i), "", value);
+    WAIT_UNTIL(node_metric(node, "log_bytes") >= 32 * MIB);
+    sleep_ms(300);
+    assert_true(node_metric(node, "log_bytes") < 33 * MIB);
+
+    /* The other writes have their turn as soon as the disk works again. */
+    node_fault(node, "hanging-sync", false);
+    for (size_t i = 0; i < COUNT(writers); i++)
+        assert_int_equal(http_finish(writers[i]).status, 200);
+}
+
 /* The clients beyond the limit may have to wait or be turned away, but must not
  * take the descriptors that the node needs to compact a log. */
 TEST_CASE(too_many_clients_do_no_harm) {
