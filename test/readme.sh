@@ -180,7 +180,7 @@ on() {
 # set_up MACHINES: Install the program and start a node, as the README says.
 set_up() {
     for name in $1; do
-        on "$name" "$(code 'make install' |
+        on "$name" "$(code 'systemctl enable' |
             sed "s/-name a -host 10.0.0.1/-name $name -host $(host "$name")/")"
     done
 }
@@ -233,6 +233,10 @@ run sh -c "$(code 'curl 10.0.0.1:8000/_cluster_status') | jq -e '.moving == fals
 write_keys a old
 run alerts_are a
 
+step "An upgrade"
+on c "$(code 'systemctl restart estoraje')"
+eventually is_healthy 'a b c'
+
 step "Adding a node, and removing it"
 set_up d
 eventually is_healthy 'a b c d'
@@ -257,7 +261,10 @@ on b 'rm /var/lib/private/estoraje/07.corrupt'
 eventually alerts_are b
 
 step "Backing up and restoring"
-on a "$(code 'mkdir ~/backup')"
+on a "$(code 'copy=~/backup')"
+on a "$(code 'copy=~/backup')"
+on a "mv ~/backup-* ~/backup
+    timeout 2 $(code '-dataPath COPY' | sed 's|COPY|~/backup|') 2>&1 | grep ready"
 write_keys a new
 code 'del estoraje/view' >/run/restore
 while read -r line; do
