@@ -151,32 +151,25 @@ case_writes() {
     measure 'PUT/s, 1 KiB, new keys' new 64
 }
 
-# A fast disk would bring all values back into the cache within the run.
-keep_logs_cold() {
-    while [ -d "/proc/$(pid wrk)" ]; do
-        drop_logs
-        sleep 0.05
-    done
-}
-
 bytes_read() { awk '/^read_bytes/ { print $2 }' "/proc/$(pid server1)/io"; }
 
-# The share from the disk shows whether the reads have really been cold.
+# The share from the disk shows whether the reads have really been cold. They
+# are not if the disk is fast enough to serve all keys within one run.
 case_cold() {
     begin 'estoraje, 1 node'
     for kib in 4 1024; do
         start_estoraje 1 second
-        fill $((512 * KIB / kib)) $((kib * KIB))
+        fill $((MIB / kib)) $((kib * KIB))
         drop_logs
         before=$(bytes_read)
-        measure "GET/s, $kib KiB, cold" GET 64 keep_logs_cold
+        measure "GET/s, $kib KiB, cold" cold 64
         record "Bytes from the disk per byte served, $kib KiB" \
             "$(calculate "($(bytes_read) - $before) / $requests / $value_bytes")"
     done
     finish server1 TERM
     drop_logs
     timed start_nodes 1 1
-    record 'MB/s of a cold restart' "$(calculate "512 * $MIB / 1e6 / $seconds")"
+    record 'MB/s of a cold restart' "$(calculate "1024 * $MIB / 1e6 / $seconds")"
 }
 
 has_all_keys() { http "$(url 3)/_metrics" | grep -qx "estoraje_keys $keys"; }

@@ -46,6 +46,16 @@ local function at_random(make_request)
     function request() return make_request(math.random(key_count)) end
 end
 
+-- Jump through the keys by a large prime, so that none comes twice in one pass.
+local function scattered(make_request)
+    local key = 0
+
+    function request()
+        key = (key + 40507) % key_count
+        return make_request(key + 1)
+    end
+end
+
 -- Send one request for each key, in pipelined batches, and then exit.
 local function once_each(make_request)
     local BATCH = 16
@@ -84,6 +94,7 @@ end
 
 local MODES = {
     GET = { at_random, get, reads_values = true },
+    cold = { scattered, get, reads_values = true },
     PUT = { at_random, put },
     mixed = { at_random, mixed },
     new = { at_random, put_new },

@@ -162,13 +162,11 @@ check() {
     finish wrk
 }
 
-# measure ROW MODE CONNECTIONS [COMMAND]
-# Run wrk once, and the command meanwhile. Record the rate, and set $requests.
+# measure ROW MODE CONNECTIONS: Run wrk once, record the rate, and set $requests.
 # Each URL gets a thread, if there are enough connections.
 measure() {
     threads=$(echo "$urls" | wc -w)
     launch_wrk "$2" "$3" "$DURATION" $((threads < $3 ? threads : $3))
-    [ $# = 3 ] || "$4"
     finish wrk
     figures=$(tail -n 1 "$dir/wrk.out")
     requests=${figures#* }
