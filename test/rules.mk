@@ -34,7 +34,7 @@ test: ## Run the tests (or one program: make test-http ONLY='*chunk*')
 test-%: build/test/% $(SERVER)
 	@ESTORAJE='$(ESTORAJE)' test/run.sh $<
 test-floods: build/test/floods plain-server
-	@echo 'The floods take about three minutes.'
+	@echo 'The floods take about two minutes.'
 	@ESTORAJE='$(PLAIN)' test/run.sh $<
 soak: build/test/soak plain-server
 	@ESTORAJE='$(PLAIN)' test/soak.sh

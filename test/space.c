@@ -132,8 +132,8 @@ TEST_CASE(node_outlasts_a_program_that_takes_the_reserve) {
     WAIT_UNTIL(http_status(node, "PUT /more", value) == 200);
 }
 
-/* Under a quota, a write fails although the disk reports free space. */
-TEST_CASE(quota_fails_writes_until_it_is_raised) {
+/* A file system may give ENOSPC although it reports free space. */
+TEST_CASE(writes_fail_while_the_file_system_refuses_them) {
     struct node *node = node_run("");
 
     put(node, "/key", "1");
