@@ -183,8 +183,10 @@ start() {
         --data-dir data/etcd --listen-peer-urls "$(url etcd-peers)" \
         --listen-client-urls "$(url etcd)" --advertise-client-urls "$(url etcd)"
     await is_ready etcd
+
+    # With -replace, a node whose directory a user has deleted is refilled.
     for node in $NODES; do
-        launch "$node" ./estoraje -name "$node" -etcd "$(url etcd)" \
+        launch "$node" ./estoraje -name "$node" -etcd "$(url etcd)" -replace \
             -port "$(port "$node")" -dataPath "data/$node"
     done
     await is_ready $NODES
