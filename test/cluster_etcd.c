@@ -277,15 +277,13 @@ TEST_CASE(view_of_another_cluster_is_left_alone) {
     assert_string_equal(etcdctl(GET_VIEW), view);
 }
 
-/* Such a view begins with a checksum and the format, which is "EST" and 3. */
-TEST_CASE(view_of_version_3_is_refused_as_such) {
+TEST_CASE(view_of_a_later_version_is_refused_as_that) {
     cluster_create();
-    MUST("{ printf 'abcd\\003TSE'; head -c 300 /dev/zero; } >old-view");
-    etcdctl("put estoraje/view <old-view");
+    etcdctl("put estoraje/view 'estoraje 40 and so on'");
     node_spawn(a);
     expect_exit(a, 1, "version");
     assert_int_equal(node_logged(a, ADVICE), 0);
-    etcdctl(GET_VIEW " | head -c 308 | cmp - old-view");
+    assert_string_equal(etcdctl(GET_VIEW), "estoraje 40 and so on\n");
 }
 
 /* ---- What -etcd names */

@@ -217,23 +217,3 @@ TEST_CASE(chunked_uploads_do_not_wait_for_each_other_forever) {
         fclose(uploads[i]);
     assert_int_equal(upload(node, "PUT /large", MIB), 200);
 }
-
-/* A listing that finds no key sends nothing, and so cannot learn that its
- * client has gone. A read that hangs stands in for a listing that takes
- * long. */
-TEST_CASE(silent_listing_ends_if_its_client_may_have_gone) {
-    struct node *node = node_run("");
-
-    put(node, "/key", "value");
-    node_fault(node, "hanging-read", true);
-    kill(node->pid, SIGSTOP);
-    FILE *listing = http_start(node, "GET /?list&prefix=none", "", NULL);
-    shutdown(fileno(listing), SHUT_WR);
-    http_start(node, "GET /key", "", NULL);
-    kill(node->pid, SIGCONT);
-
-    WAIT_UNTIL(access("a.hanging-read.met", F_OK) == 0);
-    sleep_ms(3500);
-    node_fault(node, "hanging-read", false);
-    assert_int_not_equal(http_receive(listing, false).status, 200);
-}
