@@ -394,11 +394,15 @@ TEST_CASE(metrics_describe_requests_for_keys_and_the_logs) {
         {"responses_total", ".*\"3xx\". 1"},
         {"responses_total", ".*\"4xx\". 2"},
         {"responses_total", ".*\"5xx\". 0"},
+        {"request_seconds", "_bucket.le=\"0.0005\". [0-5]"},
+        {"request_seconds", "_bucket.le=\"5\". 6"},
+        {"request_seconds", "_bucket.le=\".Inf\". 6"},
         {"request_seconds", "_count 6"},
         {"request_seconds", "_sum [0-9.]*[1-9][0-9]*"},
         {"keys", " 2"},
         {"log_bytes", " 7[0-9]{5}"},
-        {"unconfirmed_records", " [0-9]+"},
+        {"unconfirmed_records", " 0"},
+        {"unavailable_partitions", " 0"},
         {"unreachable_nodes", " 0"},
         {"disk_full", " 0"},
         {"corrupt_logs", " 0"},
@@ -419,6 +423,6 @@ TEST_CASE(metrics_describe_requests_for_keys_and_the_logs) {
                      " grep -Eqx 'estoraje_%s%s' metrics.log",
                      metrics[i][0], metrics[i][0], metrics[i][1]) == 0,
                "there is no %s%s with a HELP", metrics[i][0], metrics[i][1]);
-    MUST("! grep -Evx '# HELP .*|# TYPE [a-z_]+ (counter|gauge|summary)|"
+    MUST("! grep -Evx '# HELP .*|# TYPE [a-z_]+ (counter|gauge|histogram)|"
          "estoraje_[a-z_]+([{][a-z]+=\".*\"[}])? [0-9.]+' metrics.log");
 }

@@ -180,6 +180,14 @@ void await_unreachable(const struct node *asked, int count) {
     WAIT_UNTIL(node_metric(asked, "unreachable_nodes") == count);
 }
 
+size_t cluster_io(const char *names, const char *label) {
+    size_t bytes = 0;
+
+    for (const char *name = names; *name != '\0'; name++)
+        bytes += node_statistic(node_named(*name), "io", label);
+    return bytes;
+}
+
 /* Return how many of the named nodes are replicas of a key. */
 static size_t replicas_among(const struct node *asked, const char *key,
                              const char *names) {

@@ -85,6 +85,10 @@ bool knows(const struct node *asked, const struct node *other);
 /* Wait until a node says that it cannot reach exactly `count` others. */
 void await_unreachable(const struct node *asked, int count);
 
+/* Return the bytes that some nodes have read ("rchar:") or written ("wchar:"),
+ * in files and sockets together. */
+size_t cluster_io(const char *names, const char *label);
+
 /* Return a new key that has all nodes of `with` as replicas, and no node of
  * `without`. Node a is asked, so it must be running. */
 char *key_placed(const char *with, const char *without);

@@ -36,8 +36,10 @@ TEST_CASE(hanging_disk_holds_up_neither_repair_nor_a_move) {
 
     cluster_start("abcd");
     batch_put(a, old_keys);
+    assert_true(node_metric(a, "unconfirmed_records") == 0);
     node_fault(c, "hanging-sync", true);
     http_expect_many(a, "PUT /unsynced", "value", UNSYNCED, 200);
+    WAIT_UNTIL(node_metric(a, "unconfirmed_records") > 0);
     node_kill(d);
     for (size_t i = 0; i < COUNT(missed); i++) {
         missed[i] = key_placed("d", "c");
@@ -57,6 +59,7 @@ TEST_CASE(hanging_disk_holds_up_neither_repair_nor_a_move) {
     node_fault(c, "hanging-sync", false);
     cluster_settle();
     batch_expect(e, old_keys);
+    WAIT_UNTIL(node_metric(a, "unconfirmed_records") == 0);
     load_finish();
 }
 
@@ -103,8 +106,7 @@ TEST_CASE(corrupt_or_missing_log_is_refilled) {
     char *log = node_damage(c, "precious");
     char *set_aside = text("%.4s.corrupt", log);
 
-    /* The node may get the value from another replica, but only intact. */
-    WAIT_UNTIL(strcmp(http(c, "GET /key", "", NULL).body, "precious") != 0);
+    /* Nobody reads the value, so only scrubbing can find the damage. */
     expect_exit(c, 1, "corrupt");
     MUST("test ! -e %s && cp %s damaged", log, set_aside);
     cluster_add("c");
@@ -128,6 +130,58 @@ TEST_CASE(corrupt_or_missing_log_is_refilled) {
     cluster_add("c");
     assert_true(node_stores(c, "precious"));
     load_finish();
+}
+
+/* Each obstacle begins before the previous one ends. A node that exits fails
+ * pass_time(), and a minute is enough to scrub all logs. */
+TEST_CASE(scrubbing_rests_unless_a_refill_could_succeed) {
+    cluster_create();
+    disk_create(c, 128);
+    cluster_add("abc");
+    put(b, "/key", text("precious%s", repeated('v', 4 * MIB)));
+    WAIT_UNTIL(node_stores(a, "precious") && node_stores(c, "precious"));
+    node_kill(b);
+    await_unreachable(c, 1);
+    char *log = node_damage(c, "precious");
+    pass_time(60);
+
+    etcd_kill();
+    WAIT_UNTIL(node_metric(c, "etcd_up") == 0);
+    cluster_add("b");
+    pass_time(60);
+
+    MUST("touch %.4s.corrupt", log);
+    etcd_start();
+    pass_time(60);
+
+    /* This disk is not full, but would be with a second copy of the log. */
+    disk_leave(c, 70);
+    MUST("rm c/*.corrupt");
+    pass_time(60);
+
+    MUST("rm c/other.*");
+    expect_exit(c, 1, "corrupt");
+}
+
+/* A restarted node asks about each of its keys once. A lost log begins two
+ * epochs, which must not make all nodes ask about all keys again. */
+TEST_CASE(lost_log_costs_little_more_than_a_restart) {
+    size_t costs[2];
+
+    cluster_start("abc");
+    http_expect_many(a, "PUT /key", "", 5000, 200);
+    pass_time(30);
+    for (int has_lost_log = 0; has_lost_log < 2; has_lost_log++) {
+        size_t bytes = cluster_io("ab", "wchar:");
+
+        node_kill(c);
+        if (has_lost_log)
+            MUST("rm c/00.log");
+        cluster_add("c");
+        pass_time(30);
+        costs[has_lost_log] = cluster_io("ab", "wchar:") - bytes;
+    }
+    assert_in_range(costs[1], 0, 3 * costs[0]);
 }
 
 /* Only a and c have the value, and then c loses it. While a is down, b and c
@@ -213,8 +267,14 @@ TEST_CASE(backup_of_a_running_node_founds_a_new_cluster) {
     file_write("value", hot, strlen(hot));
     process_start("exec curl -s -T value '127.0.0.1:%d/hot?[1-9999]'", a->port);
     sleep_ms(LAST_SECOND_MS);
-    MUST("mkdir d && cp c/*.log d");
+    MUST("mkdir backup && cp c/*.log backup");
     cluster_kill("abc");
+
+    /* The operator verifies the backup, and restores its whole directory. */
+    struct node *backup = node_new("backup");
+    node_start(backup);
+    node_stop(backup);
+    MUST("cp -r backup d");
 
     d->flags = e->flags = f->flags = text("%s/restored", d->flags);
     MUST("mv d/17.log spare");
@@ -229,4 +289,9 @@ TEST_CASE(backup_of_a_running_node_founds_a_new_cluster) {
     expect_read(e, "/hot", hot);
     batch_expect(e, old_keys);
     batch_expect_listed(f, (struct batch){.prefix = deleted.prefix});
+
+    /* If the backup passed for d, it would bring deleted keys back. */
+    backup->flags = text("%s -name d -replace", d->flags);
+    node_spawn(backup);
+    expect_exit(backup, 1, "empty directory");
 }

@@ -41,6 +41,24 @@ TEST_CASE(killed_node_goes_unnoticed_and_catches_up) {
     assert_in_range(node_logged(a, address) - mentions, 1, 2);
 }
 
+/* Uploads that stall must not take the memory that repairs need. A node writes
+ * nothing but messages here, so its count shows how often it sends a value. */
+TEST_CASE(refill_passes_slow_uploads_and_sends_most_values_once) {
+    struct batch large = {"/large/", 200, MIB / 4};
+
+    cluster_start("abc");
+    batch_put(a, large);
+    batch_await(b, large);
+    for (int i = 0; i < 24; i++)
+        http_start(i % 2 ? a : b, "PUT /slow", "Content-Length: 16777216\r\n",
+                   NULL);
+    node_kill(c);
+    size_t bytes = cluster_io("ab", "wchar:");
+    MUST("rm c/*.log");
+    cluster_add("c");
+    assert_in_range(cluster_io("ab", "wchar:") - bytes, 50 * MIB, 80 * MIB);
+}
+
 /* Node c takes neither values nor tombstones, and hears from itself first. */
 TEST_CASE(replica_that_lags_neither_hides_keys_nor_brings_them_back) {
     cluster_start("abc");
@@ -127,7 +145,7 @@ TEST_CASE(partition_without_two_replicas_waits_for_one_of_them) {
     FILE *listing = http_start(a, "GET /?list", "", NULL);
     put(a, unharmed, "value");
     expect_read(b, unharmed, "value");
-    WAIT_UNTIL(http_status(a, "GET /_ready", NULL) == 503);
+    WAIT_UNTIL(!is_ready(a));
     http_expect(a, "GET /_health", "", NULL, 200);
     for (size_t i = 0; i < COUNT(requests); i++)
         assert_int_equal(http_finish(requests[i]).status, 503);

@@ -51,6 +51,17 @@ TEST_CASE(directory_with_data_founds_a_cluster_but_joins_none) {
     expect_read(c, "/foreign", NULL);
 }
 
+/* Version 4.0 gave a standalone directory an id, as this one has. */
+TEST_CASE(machines_from_one_image_become_different_members) {
+    cluster_create();
+    f->flags = "";
+    node_start(f);
+    node_stop(f);
+    MUST("echo 0123456789abcdef >f/id && cp -r f a && cp -r f b && cp -r f c");
+    cluster_add("ab");
+    cluster_add("c");
+}
+
 /* ---- A cluster at rest */
 
 /* Fail the test unless jq finds that the filter holds for the response. */
@@ -116,6 +127,34 @@ TEST_CASE(node_serves_keys_of_which_it_is_no_replica) {
     expect_read(d, key, "");
     put(d, key, NULL);
     expect_read(d, key, NULL);
+}
+
+/* Only b and c are up to serve the key, so they agree. */
+TEST_CASE(head_and_304_neither_read_nor_move_a_large_value) {
+    char *value = repeated('v', 4 * MIB);
+
+    cluster_start("abcd");
+    char *key = key_placed("abc", "");
+    char *get = text("GET %s", key);
+    node_kill(a);
+    struct response written = http_expect(d, text("PUT %s", key),
+                                          "Content-Type: a/b\r\n", value, 200);
+    char *etag = response_header(written, "ETag");
+    size_t bytes = cluster_io("bcd", "rchar:");
+
+    for (const char *name = "bd"; *name != '\0'; name++) {
+        struct node *node = node_named(*name);
+        struct response head =
+            http_expect(node, text("HEAD %s", key), "", NULL, 200);
+
+        assert_string_equal(response_header(head, "ETag"), etag);
+        assert_string_equal(response_header(head, "Content-Type"), "a/b");
+        assert_string_equal(response_header(head, "Content-Length"), "4194304");
+        http_expect(node, get, text("If-None-Match: %s\r\n", etag), NULL, 304);
+    }
+    assert_in_range(cluster_io("bcd", "rchar:") - bytes, 0, MIB);
+    assert_int_equal(http(d, get, "If-None-Match: \"x\"\r\n", NULL).len,
+                     4 * MIB);
 }
 
 /* Node a allows few descriptors. When b and c restart, they need new links to
@@ -243,18 +282,80 @@ TEST_CASE(full_or_dead_newcomer_holds_up_all_moves_until_it_is_removed) {
     load_finish();
 }
 
-/* The second process has another address and an empty directory. */
-TEST_CASE(new_process_takes_over_a_name) {
+/* Node d has a copy of c's configuration, and an empty directory. */
+TEST_CASE(empty_node_takes_over_a_name_only_with_replace) {
     cluster_start("abc");
     batch_put(a, old_keys);
     load_start("ab", MOVING);
+    char *view = etcdctl("get estoraje/view");
     d->flags = text("%s -name c", d->flags);
+    node_spawn(d);
+    expect_exit(d, 1, "-replace");
+    assert_string_equal(etcdctl("get estoraje/view"), view);
+
+    d->flags = text("%s -replace", d->flags);
     node_spawn(d);
     expect_dismissal(c);
     WAIT_UNTIL((watch(a), cluster_is_settled()));
     assert_true(node_stores(d, "/old/00000"));
     assert_true(status_has(a, text("127.0.0.1:%d", d->port)));
     load_finish();
+}
+
+TEST_CASE(volumes_that_did_not_mount_cost_nothing) {
+    cluster_start("abc");
+    batch_put(a, old_keys);
+    cluster_kill("abc");
+    MUST("mkdir volumes && mv a b c volumes");
+    cluster_spawn("abc");
+    for (const char *name = "abc"; *name != '\0'; name++)
+        expect_exit(node_named(*name), 1, "-replace");
+    MUST("rm -r a b c && mv volumes/* .");
+    cluster_add("abc");
+    batch_expect(b, old_keys);
+}
+
+/* The test does what each error says. */
+TEST_CASE(errors_lead_out_of_the_removal_of_two_dead_nodes) {
+    cluster_start("abcde");
+    char *key = key_placed("ade", "");
+    put(a, key, "value");
+    cluster_kill("de");
+    WAIT_UNTIL(node_logged(a, "is down") >= 2);
+    assert_int_equal(remove_node(a, "d"), 200);
+    assert_int_equal(remove_node(a, "e"), 200);
+    char *error = http_expect(a, text("GET %s", key), "", NULL, 503).body;
+    assert_non_null(strstr(error, "d is unreachable"));
+    assert_non_null(strstr(error, "e is unreachable"));
+    assert_non_null(strstr(error, "-replace"));
+
+    MUST("rm -r d e");
+    d->flags = e->flags = text("%s -replace", d->flags);
+    cluster_spawn("de");
+    WAIT_UNTIL(node_logged(a, "accept-loss") > 0);
+    MUST("touch d/accept-loss");
+    cluster_settle();
+    assert_true(node_logged(d, "cancels the removal") > 0);
+    expect_read(b, key, "value");
+}
+
+/* The others look for d and e at an address where those do not listen. */
+TEST_CASE(unreachable_joiners_are_visible_and_leave_the_others_ready) {
+    cluster_start("abc");
+    batch_put(a, old_keys);
+    d->flags = e->flags =
+        text("%s -host 127.0.0.2 -listen 127.0.0.1", d->flags);
+    cluster_spawn("de");
+    WAIT_UNTIL(node_metric(a, "unavailable_partitions") > 0);
+    WAIT_UNTIL(node_metric(a, "unconfirmed_records") > 1);
+    char *reason = http_expect(a, "GET /_ready", "", NULL, 200).body;
+    assert_int_equal(occurrences(reason, "is unreachable"), 2);
+
+    /* A joiner that works may go, although others are down. */
+    node_spawn(f);
+    WAIT_UNTIL(knows(a, f));
+    assert_int_equal(remove_node(a, "f"), 200);
+    assert_int_equal(node_wait(f), 0);
 }
 
 /* Each address in the saved views leads to the wrong node. */

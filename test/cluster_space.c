@@ -15,23 +15,14 @@ static char *disks_describe(const char *names) {
                 output("stat -c '%%n %%s %%y' [%s]/* 2>&1 || true", names));
 }
 
-static size_t bytes_read(const char *names) {
-    size_t bytes = 0;
-
-    for (const char *name = names; *name != '\0'; name++)
-        bytes += node_statistic(node_named(*name), "io", "rchar:");
-    return bytes;
-}
-
 /* Return whether the nodes write nothing and send no values during several
- * walks. They would have to read a value to send it, and each test has values
- * of a MiB. The rest of what they read is far less. */
+ * walks. Each test has values of a MiB, and all other messages are far less. */
 static bool stays_idle(const char *names) {
     char *disks = disks_describe(names);
-    size_t bytes = bytes_read(names);
+    size_t bytes = cluster_io(names, "wchar:");
 
     pass_time(MINUTE);
-    return bytes_read(names) - bytes < MIB &&
+    return cluster_io(names, "wchar:") - bytes < MIB &&
            strcmp(disks_describe(names), disks) == 0;
 }
 
@@ -112,6 +103,9 @@ TEST_CASE(one_full_disk_goes_unnoticed) {
     batch_expect_listed(c, missed);
 
     WAIT_UNTIL(stays_idle("abc"));
+    char *refusal =
+        http_expect(a, "DELETE /_nodes/delete/b", "", NULL, 409).body;
+    assert_non_null(strstr(refusal, "c has a full disk"));
     MUST("rm c/other.*");
     WAIT_UNTIL(node_metric(c, "disk_full") == 0);
     pass_time(MINUTE);
@@ -154,6 +148,22 @@ TEST_CASE(full_node_keeps_room_for_a_compaction) {
     assert_in_range(node_metric(c, "log_bytes"), 0, 2 * MIB);
 }
 
+/* Node c refuses the tombstones of the many keys that it has never had. That
+ * must not keep the walks from bringing it the few that free its space. */
+TEST_CASE(full_node_that_has_missed_deletes_gets_its_space_back) {
+    struct batch stored = {"/stored/", 40, MIB / 2};
+
+    cluster_start_on_small_disks("abc");
+    batch_put(a, stored);
+    batch_await(c, stored);
+    node_kill(c);
+    batch_delete(a, stored);
+    http_expect_many(a, "DELETE /unknown", NULL, 30000, 200);
+    disk_leave(c, 2);
+    node_start(c);
+    WAIT_UNTIL(!node_stores(c, stored.prefix));
+}
+
 /* After its restart, c no longer knows who holds its tombstone. It finds a
  * newer value that it cannot store, and must not fetch that in every walk. */
 TEST_CASE(full_node_with_an_old_tombstone_stays_idle) {
@@ -190,7 +200,8 @@ TEST_CASE(read_waits_for_a_slow_holder_if_another_replica_is_full) {
 }
 
 /* The key is on a and d, and moves to a, b and c. A read needs a majority of
- * those three as well, so a full node has to take the value. */
+ * those three as well, so a full node has to take the value. Beside full nodes,
+ * d can be removed only while it is down. */
 TEST_CASE(key_is_readable_while_it_moves_to_two_full_nodes) {
     cluster_start_on_small_disks("abcd");
     char *key = key_placed("acd", "b");
@@ -198,10 +209,9 @@ TEST_CASE(key_is_readable_while_it_moves_to_two_full_nodes) {
     disk_fill(c, 20);
     put(a, key, "value");
 
-    /* Node c gets 48 MiB only now, so that it cannot have taken the write. */
-    sleep_ms(MOMENT_MS);
-    MUST("truncate -s -28M c/other.*");
-    assert_int_equal(remove_node(a, "d"), 200);
+    node_kill(d);
+    WAIT_UNTIL(remove_node(a, "d") == 200);
+    node_start(d);
     expect_read(a, key, "value");
 
     MUST("rm [bc]/other.*");

@@ -106,7 +106,7 @@ TEST_CASE(stalled_clients_are_disconnected_after_a_minute) {
 }
 
 /* These uploads need more memory than a node may use, so the last one waits. */
-TEST_CASE(upload_may_wait_for_its_turn_while_small_values_pass) {
+TEST_CASE(upload_may_wait_for_its_turn_while_other_requests_pass) {
     struct node *node = node_run("");
     FILE *uploads[40];
     FILE **last = &uploads[COUNT(uploads) - 1];
@@ -119,18 +119,13 @@ TEST_CASE(upload_may_wait_for_its_turn_while_small_values_pass) {
     }
     assert_int_equal(upload(node, "PUT /small", 65536), 200);
     expect_noise(http(node, "GET /small", "", NULL), 65536);
+    expect_noise(http(node, "GET /large", "", NULL), MIB);
 
-    FILE *reader = http_start(node, "GET /large", "", NULL);
     for (int round = 0; round < 4; round++, sent++) {
         for (FILE **u = uploads; u <= last; u++)
             http_write(*u, noise + sent, 1);
         pass_time(30);
     }
-
-    /* A large read may have to wait too, but only until its deadline. */
-    assert_true(http_has_input(reader, 0));
-    int status = http_receive(reader, false).status;
-    EXPECT(status == 200 || status == 503, "the large read got %d", status);
 
     for (FILE **u = uploads; u < last; u++)
         fclose(*u);

@@ -423,8 +423,8 @@ static void cluster_fill(double megabytes) {
     for (char name = 'a'; name < 'a' + NODES; name++) {
         struct node *node = node_named(name);
         node->can_have_faults = false;
-        node->flags =
-            text("%s -dataPath \"$DISKS\"/disk-%c/data", node->flags, name);
+        node->flags = text("%s -replace -dataPath \"$DISKS\"/disk-%c/data",
+                           node->flags, name);
     }
     cluster_add("abc");
     is_in_service[0] = is_in_service[1] = is_in_service[2] = true;

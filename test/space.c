@@ -83,6 +83,15 @@ TEST_CASE(reserve_is_kept_for_deletes_and_compaction) {
     MUST("tail -n 1 a.log | grep -q room");
 }
 
+/* Twice the live data would not fit beside the reserve. */
+TEST_CASE(steady_overwrites_do_not_fill_the_disk) {
+    struct node *node = node_on_small_disk();
+    char *value = repeated('v', 40000);
+
+    for (int i = 0; i < 2500; i++)
+        put(node, text("/%d", i % 1000), value);
+}
+
 TEST_CASE(full_disk_survives_a_crash_and_can_be_emptied) {
     struct node *node = node_on_small_disk();
 
