@@ -298,7 +298,11 @@ bool is_listening(const struct node *node) {
 }
 
 bool is_ready(const struct node *node) {
-    return http_status(node, "GET /_ready", NULL) == 200;
+    struct response response = http(node, "GET /_ready", "", NULL);
+    bool is_ok = response.status == 200 && strcmp(response.body, "ok\n") == 0;
+
+    response_free(response);
+    return is_ok;
 }
 
 int node_logged(const struct node *node, const char *part) {

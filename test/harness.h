@@ -136,7 +136,7 @@ struct node {
  * test fails if the node ends without node_wait() or node_stop() seeing it. */
 struct node *node_new(const char *name);
 
-/* Start the process. node_start() also waits until /_ready answers 200. */
+/* Start the process. node_start() also waits until is_ready() holds. */
 void node_spawn(struct node *node);
 void node_start(struct node *node);
 
@@ -160,6 +160,8 @@ void node_restart(struct node *node);
 /* ---- Looking at a node */
 
 bool is_listening(const struct node *node);
+
+/* Return whether /_ready says "ok", so that the node can serve all keys. */
 bool is_ready(const struct node *node);
 
 /* Return how often `part` occurs in the log of the node's latest process. The
