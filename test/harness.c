@@ -365,11 +365,19 @@ void disk_create(const struct node *node, int size_mib) {
 }
 
 void disk_leave(const struct node *node, size_t free_mib) {
+    enum { LONGER_THAN_A_TICK_MS = 150 };
     struct statvfs disk;
 
     assert_int_equal(statvfs(node->name, &disk), 0);
-    MUST("fallocate -l %zu $(mktemp %s/other.XXX)",
-         (size_t)(disk.f_bavail * disk.f_frsize) - free_mib * MIB, node->name);
+    long free_bytes = (long)(disk.f_bavail * disk.f_frsize);
+    MUST("file=%s/other.data && truncate -s %+ld $file &&"
+         " fallocate -l $(stat -c %%s $file) $file",
+         node->name, free_bytes - (long)(free_mib * MIB));
+
+    /* The node may have measured the disk halfway through that change. Once
+     * its next tick is due, it measures again before it answers a request. */
+    sleep_ms(LONGER_THAN_A_TICK_MS);
+    http_status(node, "GET /_health", NULL);
 }
 
 void node_fault(const struct node *node, const char *fault, bool is_on) {

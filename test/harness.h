@@ -190,7 +190,8 @@ char *node_damage(const struct node *node, const char *value);
  * if the system does not allow that. */
 void disk_create(const struct node *node, int size_mib);
 
-/* Let another program's file, NAME/other.*, take all but so much of it. */
+/* Let another program's file, NAME/other.data, grow or shrink until so much of
+ * that disk is free. If the node is running, wait until it has noticed. */
 void disk_leave(const struct node *node, size_t free_mib);
 
 /* Switch one of the faults that faults.c lists on or off, at any time. */

@@ -59,7 +59,6 @@ TEST_CASE(reserve_is_kept_for_deletes_and_compaction) {
 
     put(node, "/large", repeated('v', 16 * MIB));
     disk_leave(node, 82);
-    sleep_ms(500); /* The node has time to measure the disk. */
     put(node, "/key", "1");
     assert_int_equal(node_logged(node, "full"), 0);
 
