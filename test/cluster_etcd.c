@@ -200,8 +200,6 @@ TEST_CASE(moving_on_a_restored_etcd_does_not_undo_a_join) {
  * that c knows. If c noted its loss in that view, b would never learn of the
  * loss, and c would vote with empty logs. */
 TEST_CASE(node_without_logs_stays_out_of_a_restored_etcd) {
-    enum { QUIET_MS = 1000 }; /* A restarted node waits so long for peers. */
-
     cluster_start("abc");
     cluster_kill("ac");
     MUST("rm c/*.log");
@@ -210,20 +208,18 @@ TEST_CASE(node_without_logs_stays_out_of_a_restored_etcd) {
     etcdctl("put estoraje/view <c/view");
     char *restored = etcdctl(GET_VIEW);
 
-    /* Node c hears from etcd first, and then from b. */
+    /* Node c hears from etcd first, and then from b. It waits only a second
+     * for its peers, which a busy machine could exceed. */
     cluster_signal("b", SIGSTOP);
-    int64_t started_at = now_ms();
+    node_fault(c, "stopped-clock", true);
     node_spawn(c);
     await_etcd(c, true);
     cluster_signal("b", SIGCONT);
     WAIT_UNTIL(status_has(c, epoch));
-    bool is_in_time = now_ms() - started_at < QUIET_MS;
+    node_fault(c, "stopped-clock", false);
 
     await_etcd(c, false);
-    bool has_proposed = strcmp(etcdctl(GET_VIEW), restored) != 0;
-    if (has_proposed && !is_in_time)
-        test_skip("the machine is too busy for nodes to meet within a second");
-    assert_false(has_proposed);
+    assert_string_equal(etcdctl(GET_VIEW), restored);
     MUST("test ! -e c/00.log");
 }
 

@@ -101,12 +101,11 @@ TEST_CASE(status_describes_the_cluster) {
 }
 
 TEST_CASE(node_serves_keys_of_which_it_is_no_replica) {
-    enum { TTL = 3 };
+    enum { TTL = 60 };
 
     cluster_start("abcd");
     char *key = key_placed("", "d");
     char *get = text("GET %s", key);
-    int64_t written_at = now_ms();
     struct response written =
         http_expect(d, text("POST %s", key),
                     text("Content-Type: a/b\r\nTTL: %d\r\n", TTL), "one", 200);
@@ -117,8 +116,10 @@ TEST_CASE(node_serves_keys_of_which_it_is_no_replica) {
     assert_string_equal(response_header(head, "Content-Length"), "3");
     http_expect(d, get, text("If-None-Match: %s\r\n", etag), NULL, 304);
     http_expect(b, get, text("If-None-Match: %s\r\n", etag), NULL, 304);
-    WAIT_UNTIL(http_status(d, get, NULL) == 404);
-    assert_true(now_ms() - written_at >= TTL * 1000);
+    pass_time(TTL / 2);
+    expect_read(d, key, "one");
+    pass_time(TTL / 2 + 1);
+    expect_read(d, key, NULL);
 
     char *value = repeated('v', 16 * MIB);
     put(d, key, value);

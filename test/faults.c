@@ -14,6 +14,8 @@
  *     no-space         a write fails with ENOSPC, although the disk has space
  *     over-quota       a write fails with EDQUOT
  *     wrong-clock      the time of day is two minutes ahead
+ *     stopped-clock    the monotonic clock stands still, so nothing times out;
+ *                      switch this on only before the node starts
  *     traced-reads     the file $FAULTS.trace gets an "a" for each advice to
  *                      prefetch, and an "r" for each read
  *
@@ -166,5 +168,7 @@ int clock_gettime(clockid_t id, struct timespec *now) {
     now->tv_sec += passed_seconds();
     if (id == CLOCK_REALTIME && is_on("wrong-clock"))
         now->tv_sec += WRONG_SECONDS;
+    if (id == CLOCK_MONOTONIC && is_on("stopped-clock"))
+        *now = (struct timespec){.tv_sec = 1};
     return 0;
 }

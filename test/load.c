@@ -154,10 +154,12 @@ TEST_CASE(write_that_cannot_be_synced_fails_after_five_seconds) {
 /* If the node appended all writes of a flood, a slow disk would be busy with
  * them long after their clients have given up. */
 TEST_CASE(flood_of_small_writes_leaves_a_bounded_backlog) {
-    struct node *node = node_run("");
+    struct node *node = node_new("a");
     char *value = repeated('v', 65536);
     FILE *writers[700];
 
+    node_fault(node, "stopped-clock", true);
+    node_start(node);
     node_fault(node, "hanging-sync", true);
     for (size_t i = 0; i < COUNT(writers); i++)
         writers[i] = http_start(node, text("PUT /%zu", i), "", value);
