@@ -3,11 +3,12 @@
 # ---- Tests with real nodes.
 
 SANITIZE = -O1 -fsanitize=address,undefined -fno-sanitize-recover=all
-HARNESS  = test/harness.c $(wildcard test/*.h) ring.c ring.h build/faults.so
+HEADERS  = $(wildcard test/*.h) ring.h
 ANNOUNCE = mkdir -p $(@D) && echo 'Compiling $@'
 
 # A fetched libcmocka.so is a broken link if the system has the library itself.
-CMOCKA = -idirafter build/tools/include -Lbuild/tools/lib -l:libcmocka.so.0
+CMOCKA   = -Lbuild/tools/lib -l:libcmocka.so.0
+CMOCKA_H = -idirafter build/tools/include
 
 # Each value of SANITIZE, such as -fsanitize=thread, gets a server of its own.
 SANITIZED := build/estoraje-$(firstword $(shell echo '$(CC) $(SANITIZE)' | cksum))
@@ -28,8 +29,8 @@ JOBS     ?= 6
 
 test: ## Run the tests (or one program: make test-http ONLY='*chunk*')
 	@echo 'The tests take about two minutes on two cores.'
-	@$(MAKE) -s -j2 $(SERVER) $(NAMES:%=build/test/%)
-	@$(MAKE) -s -j$(JOBS) --keep-going test-sim $(NAMES:%=test-%)
+	@$(MAKE) -s -j2 $(SERVER) $(SIM)/server.so $(SIM)/sim $(NAMES:%=build/test/%)
+	@$(MAKE) -s -j$(JOBS) --keep-going $(NAMES:%=test-%) test-sim
 	@echo 'No test has failed.'
 test-%: build/test/% $(SERVER)
 	@ESTORAJE='$(ESTORAJE)' test/run.sh $<
@@ -38,10 +39,8 @@ test-floods: build/test/floods plain-server
 	@ESTORAJE='$(PLAIN)' test/run.sh $<
 soak: build/test/soak plain-server
 	@ESTORAJE='$(PLAIN)' test/soak.sh
-
-# The simulation has a low priority, because the other tests run in real time.
 test-sim:
-	@mkdir -p build && RUNS=300 nice -n 19 $(MAKE) -s stories sim >build/sim.log 2>&1 \
+	@mkdir -p build && RUNS=300 $(MAKE) -s stories sim >build/sim.log 2>&1 \
 	    && echo 'The stories and 300 simulation runs passed.' || ! cat build/sim.log
 
 # Whatever is compiled for the tests waits for this target.
@@ -53,9 +52,11 @@ tools:
 plain-server: | tools
 	@$(MAKE) -sq estoraje || { echo 'Compiling estoraje' && $(MAKE) -s estoraje; }
 
-$(PROGRAMS): build/%: %.c $(HARNESS) | tools
-	@$(ANNOUNCE) && $(COMPILE) -O0 -o $@ $(filter %.c,$^) $(CMOCKA)
-$(addprefix build/test/,$(CLUSTERS) floods soak): test/cluster.c
+$(PROGRAMS): build/%: %.c build/test/harness.o build/ring.o build/faults.so
+	@$(ANNOUNCE) && $(COMPILE) $(CMOCKA_H) -O0 -o $@ $(filter %.c %.o,$^) $(CMOCKA)
+$(addprefix build/test/,$(CLUSTERS) floods soak): build/test/cluster.o
+build/%.o: %.c $(HEADERS) | tools
+	@$(ANNOUNCE) && $(COMPILE) $(CMOCKA_H) -O0 -c -o $@ $<
 build/faults.so: test/faults.c | tools
 	@$(ANNOUNCE) && $(COMPILE) -shared -fPIC -o $@ $< -ldl
 $(SANITIZED): $(PROGRAM) | tools
