@@ -695,6 +695,7 @@ static void test_run(void **state) {
 }
 
 void test_skip(const char *reason) {
+    EXPECT(setting("NO_SKIP", NULL) == NULL, "cannot run, because %s", reason);
     sandbox.has_failed = false;
     print_message("Skipped because %s.\n", reason);
     skip();

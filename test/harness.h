@@ -11,6 +11,7 @@
  *     ESTORAJE   the server to test; the default is ./estoraje
  *     ONLY       a pattern with * and ? that selects tests by name
  *     KEEP       if it is not empty, the sandboxes are kept
+ *     NO_SKIP    if it is not empty, a test fails instead of being skipped
  *
  * Variables that configure etcd, etcdctl or a proxy are removed from the
  * environment, so the user's settings cannot affect a test.

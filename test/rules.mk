@@ -30,8 +30,9 @@ JOBS     ?= 6
 test: ## Run the tests (or one program: make test-http ONLY='*chunk*')
 	@echo 'The tests take about two minutes on two cores.'
 	@$(MAKE) -s -j2 $(SERVER) $(SIM)/server.so $(SIM)/sim $(NAMES:%=build/test/%)
-	@$(MAKE) -s -j$(JOBS) --keep-going $(NAMES:%=test-%) test-sim
-	@echo 'No test has failed.'
+	@export RESULTS=build/test/results && : >$$RESULTS; \
+	    $(MAKE) -s -j$(JOBS) --keep-going $(NAMES:%=test-%) test-sim; \
+	    test/run.sh --totals $$?
 test-%: build/test/% $(SERVER)
 	@ESTORAJE='$(ESTORAJE)' test/run.sh $<
 test-floods: build/test/floods plain-server

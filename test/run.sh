@@ -3,7 +3,24 @@
 # The full output is kept in PROGRAM.log.
 #
 # Usage: run.sh PROGRAM
+#        run.sh --totals EXIT_CODE
+#
+# If RESULTS names a file, the counts and the reasons for skipping are collected
+# there. The second form sums them up, after make has ended with EXIT_CODE.
 set -u
+
+if [ "$1" = --totals ]; then
+    exec awk -v code="$2" '
+        /^Skipped because/ { if (!seen[$0]++) print; next }
+        { passed += $1; failed += $2; skipped += $3 }
+        END {
+            printf "%-20s %3d passed, %d failed, %d skipped\n",
+                "Total", passed, failed, skipped
+            if (code != 0 && failed == 0)
+                print "But the stories or the simulation failed; see above."
+            exit code
+        }' "$RESULTS"
+fi
 
 # The tests must pass with the limit on open files that most users have.
 # shellcheck disable=SC3045 # Every sh on Linux has ulimit -Sn.
@@ -19,10 +36,13 @@ code=$?
 
 # A program that dies counts as one more failed test.
 awk -v name="${1##*/}" -v code=$code -v seconds=$(($(date +%s) - started)) '
+    BEGIN { results = ENVIRON["RESULTS"] }
     /^\[==========\] .* run/ { exit }
     /^\[ RUN      \]/ { output = "" }
     { output = output $0 "\n" }
-    /^Skipped because/ { print }
+    /^Skipped because/ && !seen[$0]++ {
+        if (results) print >>results; else print
+    }
     /^\[       OK \]/ { passed++; output = "" }
     /^\[  SKIPPED \]/ { skipped++; output = "" }
     /^\[  FAILED  \]/ { failed++; printf "%s", output; output = "" }
@@ -33,5 +53,6 @@ awk -v name="${1##*/}" -v code=$code -v seconds=$(($(date +%s) - started)) '
         }
         printf "%-20s %3d passed, %d failed, %d skipped in %d s\n",
             name, passed, failed, skipped, seconds
+        if (results) printf "%d %d %d\n", passed, failed, skipped >>results
         exit failed > 0
     }' "$1.log"
