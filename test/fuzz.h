@@ -28,7 +28,7 @@
 #undef PARTITIONS
 #define PARTITIONS 2
 void ring_place(const char *const names[NODES_MAX],
-                node_set owners[PARTITIONS]);
+                node_set replicas[PARTITIONS]);
 
 int server_main(int argc, char **argv);
 _Noreturn void fake_exit(int code);

@@ -8,26 +8,26 @@
 #define NAME_SETS 20
 
 /* Place the partitions on `count` nodes, whose names depend on `name_set`. */
-static void place(node_set owners[PARTITIONS], int count, int name_set) {
+static void place(node_set replicas[PARTITIONS], int count, int name_set) {
     const char *names[NODES_MAX] = {NULL};
 
     for (int node = 0; node < count; node++)
         names[node] = text("db%d-%d", name_set, node);
-    ring_place(names, owners);
+    ring_place(names, replicas);
 }
 
-static int load_of(const node_set owners[PARTITIONS], int node) {
+static int load_of(const node_set replicas[PARTITIONS], int node) {
     int load = 0;
 
     for (int partition = 0; partition < PARTITIONS; partition++) {
-        if (owners[partition] & NODE(node))
+        if (replicas[partition] & NODE(node))
             load++;
     }
     return load;
 }
 
 TEST_CASE(partitions_have_three_replicas_and_nodes_have_even_shares) {
-    node_set owners[PARTITIONS];
+    node_set replicas[PARTITIONS];
 
     for (int count = 1; count <= NODES_MAX; count++) {
         int copies = count < REPLICAS ? count : REPLICAS;
@@ -35,15 +35,15 @@ TEST_CASE(partitions_have_three_replicas_and_nodes_have_even_shares) {
         int slack = share / 5 + 2;
 
         for (int name_set = 0; name_set < NAME_SETS; name_set++) {
-            place(owners, count, name_set);
+            place(replicas, count, name_set);
             for (int p = 0; p < PARTITIONS; p++) {
-                assert_int_equal(__builtin_popcount(owners[p]), copies);
-                assert_int_equal((uint64_t)owners[p] >> count, 0);
+                assert_int_equal(__builtin_popcount(replicas[p]), copies);
+                assert_int_equal((uint64_t)replicas[p] >> count, 0);
             }
             for (int node = 0; node < count; node++)
-                EXPECT(abs(load_of(owners, node) - share) <= slack,
+                EXPECT(abs(load_of(replicas, node) - share) <= slack,
                        "one of %d nodes has %d partitions", count,
-                       load_of(owners, node));
+                       load_of(replicas, node));
         }
     }
 }
