@@ -5,7 +5,6 @@
  */
 #include "cluster.h"
 
-#include <arpa/inet.h>
 #include <sys/socket.h>
 
 #define ADVICE   "etcdctl put"
@@ -328,18 +327,13 @@ TEST_CASE(reply_that_is_cut_off_is_not_an_empty_etcd) {
         "{\"header\":{\"revision\":\"9\"},\"succeeded\":true,\"responses\":"
         "[{\"response_range\":{\"header\":{\"revision\":\"9\"}";
     int port = port_reserve();
-    struct sockaddr_in address = {.sin_family = AF_INET,
-                                  .sin_port = htons((uint16_t)port),
-                                  .sin_addr.s_addr = htonl(INADDR_LOOPBACK)};
 
     cluster_create();
     a->flags = text("%s,http://127.0.0.1:%d", a->flags, port);
     cluster_add("ab");
     etcd_kill();
 
-    int listener = socket(AF_INET, SOCK_STREAM | SOCK_NONBLOCK, 0);
-    assert_int_equal(bind(listener, (void *)&address, sizeof address), 0);
-    assert_int_equal(listen(listener, SOMAXCONN), 0);
+    int listener = port_listen(port);
     impostor_answer(listener, beginning);
     impostor_answer(listener, text("%s,\"kvs\":[{\"value\":\"AAAA", beginning));
     impostor_answer(listener, "HTTP/1.0 404 Not Found\r\n\r\nnot found\n");

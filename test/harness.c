@@ -156,6 +156,15 @@ int port_reserve(void) {
     return -1;
 }
 
+int port_listen(int port) {
+    struct timeval patience = {.tv_sec = PATIENCE_MS / 1000};
+    int fd = port_bind(port, SOCK_STREAM);
+
+    setsockopt(fd, SOL_SOCKET, SO_RCVTIMEO, &patience, sizeof patience);
+    assert_int_equal(listen(fd, SOMAXCONN), 0);
+    return fd;
+}
+
 /* ---- Processes */
 
 pid_t process_spawn(const char *command) {

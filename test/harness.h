@@ -100,6 +100,9 @@ void file_write(const char *path, const void *data, size_t len);
  * before this one ends. */
 int port_reserve(void);
 
+/* Return a listening socket. accept() and reads give up after PATIENCE_MS. */
+int port_listen(int port);
+
 /* ---- Processes. An exit code is 128 + N if signal N ended the process. */
 
 /* Start a shell command, given as for printf(). Begin it with "exec" if the pid

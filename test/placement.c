@@ -84,6 +84,26 @@ TEST_CASE(placement_depends_on_names_and_not_on_their_order) {
     }
 }
 
+/* These are the results of version 4.0; ring.h says why they must stay. The
+ * digest sums up the placements for all numbers of nodes. */
+TEST_CASE(placement_matches_the_fixed_examples) {
+    const node_set on_five_nodes[] = {
+        0x0d, 0x0e, 0x0d, 0x07, 0x1c, 0x13, 0x19, 0x0e, 0x19, 0x07, 0x0b,
+        0x0d, 0x1c, 0x15, 0x16, 0x16, 0x1a, 0x1c, 0x07, 0x13, 0x1c, 0x13,
+        0x07, 0x0d, 0x1a, 0x19, 0x0b, 0x19, 0x16, 0x16, 0x1a, 0x13};
+    node_set replicas[PARTITIONS];
+    uint64_t digest = 0;
+
+    place(replicas, 5, 0);
+    assert_memory_equal(replicas, on_five_nodes, sizeof on_five_nodes);
+    for (int count = 1; count <= NODES_MAX; count++) {
+        place(replicas, count, count);
+        for (int p = 0; p < PARTITIONS; p++)
+            digest = ring_hash(digest + replicas[p], NULL, 0);
+    }
+    assert_int_equal(digest, 0xee3c4f2ccd0b5cf7);
+}
+
 /* The logs depend on the hash, so it must never change. OpenSSL computed these
  * values of SipHash-1-3 for the bytes 0, 1, 2 and so on. */
 TEST_CASE(hash_matches_the_reference) {

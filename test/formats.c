@@ -1,0 +1,192 @@
+/*
+ * formats.c - Fixed examples of a log, a view and the messages between nodes.
+ *
+ * Any version 4.x must read the directories of version 4.0, and work beside it.
+ * So if one of these tests fails, change the server and not the example. Node a
+ * is real, and the test plays node b. placement.c pins the ring and the hash.
+ */
+#include "harness.h"
+
+#include <fnmatch.h>
+#include <sys/socket.h>
+#include <time.h>
+
+#include "../ring.h"
+
+#define HEADER "estoraje 4 partition 03 synced 000000000000011d 87e258d9\n"
+#define VALUE                                                       \
+    "16b54caa 00000055 00060a0b0c0d0e01-a1a2a3a4a5a6a7a8 00000000 " \
+    "a%2021 text/plain\nhello\n"
+#define TOMBSTONE                                                   \
+    "24cabafa 00000044 00060a0b0c0d0e02-a1a2a3a4a5a6a7a8 00000001 " \
+    "y142 \n\n"
+#define EXPIRING                                                    \
+    "15b38671 0000004b 00060a0b0c0d0e03-a1a2a3a4a5a6a7a8 f4865700 " \
+    "x \nuntil 2100\n"
+#define LOG HEADER VALUE TOMBSTONE EXPIRING
+
+/* The version and the size of VALUE, as a message has them. */
+#define VERSION "00060a0b0c0d0e01 a1a2a3a4a5a6a7a8"
+#define SIZE    "0000000000000055"
+
+static struct node *a, *b;
+
+static unsigned checksum(const char *string) {
+    return (uint32_t)ring_hash(0, string, strlen(string));
+}
+
+static char *view_text(int epoch, const char *more_nodes) {
+    char *lines = text(
+        "estoraje 4 cluster 1122334455667788 epoch %d\n"
+        "0 a 127.0.0.1 %d 0aaaaaaaaaaaaaaa Ready lost 00000000 in 0 done 0\n"
+        "1 b 127.0.0.1 %d 0bbbbbbbbbbbbbbb Ready lost 00000000 in 0 done 0\n%s",
+        epoch, a->port, b->port, more_nodes);
+
+    return text("%schecksum %08x\n", lines, checksum(lines));
+}
+
+static char *view_message(const char *sender, const char *view) {
+    return text("VIEW 0 0 0 0 0 0 0 0 %016zx %s\n%s", strlen(view), sender,
+                view);
+}
+
+/* Give node a the directory of a member, with empty logs. etcd is down. */
+static void member_create(void) {
+    a = node_new("a");
+    b = node_new("b");
+    a->flags = text("-etcd http://127.0.0.1:%d", port_reserve());
+    MUST("mkdir a && echo 0aaaaaaaaaaaaaaa >a/id && printf '%s' >a/view",
+         view_text(12, ""));
+    for (int p = 0; p < 32; p++) {
+        char *line = text("estoraje 4 partition %02d synced %016x ", p, 0x39);
+        char *header = text("%s%08x\n", line, checksum(line));
+
+        file_write(text("a/%02d.log", p), header, strlen(header));
+    }
+}
+
+static char *wall_time(void) {
+    return text("%016llx", (unsigned long long)time(NULL) * 1000000);
+}
+
+#define SEND(link, ...) assert_true(http_print(link, text(__VA_ARGS__)))
+
+/* In a pattern, this matches an id or a time. */
+#define ANY "????????????????"
+
+/* Expect bytes that match the pattern. Return the id that follows the verb. */
+static char *receive(FILE *link, const char *pattern) {
+    char *got = repeated('\0', strlen(pattern));
+    size_t len = fread(got, 1, strlen(pattern), link);
+
+    EXPECT(len > 0 && fnmatch(pattern, got, 0) == 0,
+           "expected:\n%sbut got:\n%s", pattern, got);
+    return strndup(strchr(got, ' ') + 1, strlen(ANY));
+}
+
+/* ---- Node a as a replica */
+
+static FILE *member_start_and_dial(const char *view) {
+    node_spawn(a);
+    WAIT_UNTIL(is_listening(a));
+    FILE *link = http_connect(a);
+    SEND(link, "NODE 0aaaaaaaaaaaaaaa\r\n%s", view_message("b", view));
+    receive(link, view_message("a", view));
+    return link;
+}
+
+TEST_CASE(replica_reads_a_fixed_directory_and_gives_fixed_replies) {
+    member_create();
+    file_write("a/03.log", LOG, strlen(LOG));
+    FILE *link = member_start_and_dial(view_text(12, ""));
+
+    SEND(link, "PING 0 0 0 0 0 0 0 0 0 \n");
+    receive(link, "PONG 0 " ANY " 0 0 0 0 0 0 0 \n");
+    SEND(link, "QUERY 1 %s 1 0 0 0 0 0 0 a%%2021\n", wall_time());
+    receive(link, "HAVE 1 0 0 0 " VERSION " " SIZE " 0 0 a%2021\n");
+    SEND(link, "FETCH 2 %s 1 0 0 0 " SIZE " 0 0 a%%2021\n", wall_time());
+    receive(link, "RECORD 2 0 0 0 0 0 " SIZE " 0 " SIZE " a%2021\n" VALUE);
+
+    /* Only x has its position in the second half of partition 3. */
+    SEND(link, "LIST 3 %s 1 0 0 0 0 0000000380000000 0 \n", wall_time());
+    receive(link, "KEYS 3 0 0 0 0 0 0 0000000400000000 000000000000002d \n"
+                  "x 00060a0b0c0d0e03-a1a2a3a4a5a6a7a8 f4865700\n");
+
+    /* A standalone node shows what the records mean. */
+    MUST("mkdir b && cp a/*.log b");
+    node_start(b);
+    expect_read(b, "/x", "until 2100");
+    expect_read(b, "/y142", NULL);
+}
+
+TEST_CASE(replica_writes_a_fixed_log) {
+    const char *const records[][2] = {
+        {"a%2021", VALUE}, {"y142", TOMBSTONE}, {"x", EXPIRING}};
+
+    member_create();
+    FILE *link = member_start_and_dial(view_text(12, ""));
+    for (size_t i = 0; i < COUNT(records); i++) {
+        const char *key = records[i][0], *record = records[i][1];
+
+        SEND(link, "STORE 1 %s 1 0 0 0 %016zx 0 %016zx %s\n%s", wall_time(),
+             strlen(record), strlen(record), key, record);
+        receive(link,
+                text("HAVE 1 0 0 0 " ANY " " ANY " " ANY " 0 0 %s\n", key));
+    }
+    node_stop(a);
+    assert_string_equal(file_read("a/03.log", NULL), LOG);
+}
+
+TEST_CASE(node_saves_a_fixed_view) {
+    member_create();
+    char *view = view_text(
+        13,
+        "2 c ::1 1 0ccccccccccccccc Joining lost 00000000 in 0 done 0\n"
+        "31 d ::1 2 0ddddddddddddddd Leaving lost 8000000a in 11 done 10\n");
+
+    member_start_and_dial(view);
+    assert_string_equal(file_read("a/view", NULL), view);
+}
+
+/* ---- Node a as a coordinator */
+
+static FILE *link_accept(int listener) {
+    int fd = accept(listener, NULL, NULL);
+
+    assert_true(fd >= 0);
+    FILE *link = fdopen(fd, "r");
+    receive(link, "NODE 0bbbbbbbbbbbbbbb\r\n");
+    receive(link, view_message("a", view_text(12, "")));
+    receive(link, "PING 0 0 0 0 0 0 0 0 0 \n");
+    SEND(link, "%sPONG 0 %s 0 0 0 0 0 0 0 \n",
+         view_message("b", view_text(12, "")), wall_time());
+    return link;
+}
+
+/* The stopped clock keeps further pings and repairs off the links. */
+TEST_CASE(coordinator_sends_fixed_requests) {
+    member_create();
+    int listener = port_listen(b->port);
+    node_fault(a, "stopped-clock", true);
+    node_spawn(a);
+    FILE *lanes[] = {link_accept(listener), link_accept(listener)};
+
+    FILE *client = http_start(a, "GET /%61%2021", "", NULL);
+    WAIT_UNTIL(http_has_input(lanes[0], 0) || http_has_input(lanes[1], 0));
+    FILE *link = http_has_input(lanes[0], 0) ? lanes[0] : lanes[1];
+    char *id = receive(link, "QUERY " ANY " " ANY " 1 0 0 0 0 0 0 a%2021\n");
+    SEND(link, "HAVE %s 0 0 0 " VERSION " " SIZE " 0 0 a%%2021\n", id);
+    receive(link, "FETCH " ANY " " ANY " 1 0 0 0 " SIZE " 0 0 a%2021\n");
+    SEND(link, "RECORD %s 0 0 0 0 0 " SIZE " 0 " SIZE " a%%2021\n%s", id,
+         VALUE);
+    assert_string_equal(http_finish(client).body, "hello");
+
+    http_start(a, "DELETE /x", "", NULL);
+    id = receive(link, "QUERY " ANY " " ANY " 1 0 0 0 0 0 0 x\n");
+    SEND(link, "HAVE %s 0 0 0 " VERSION " " SIZE " 0 0 x\n", id);
+    receive(link, "STORE " ANY " " ANY " 1 0 0 0 " ANY " 0 " ANY " x\n");
+    receive(link, "???????? 00000041 " ANY "-" ANY " 00000001 x \n\n");
+
+    http_start(a, "GET /?list&prefix=p", "", NULL);
+    receive(link, "LIST " ANY " " ANY " 1 0 0 0 0 0 0 p\n");
+}
