@@ -57,14 +57,16 @@ TEST_CASE(values_have_up_to_16_mib) {
 TEST_CASE(unread_responses_hold_up_nobody_else) {
     enum { REQUESTS = 16000, VALUE_BYTES = 64000 };
     struct node *node = node_run("");
-    FILE *greedy = http_connect(node);
+    FILE *greedy = http_connect(node), *other = http_connect(node);
     const char *request = "GET /k HTTP/1.1\r\n\r\n";
 
     assert_int_equal(upload(node, "PUT /k", VALUE_BYTES), 200);
     for (int i = 0; i < REQUESTS; i++)
         send(fileno(greedy), request, strlen(request), MSG_DONTWAIT);
-    for (int i = 0; i < REQUESTS; i++)
-        assert_int_equal(http_status(node, "GET /x", NULL), 404);
+    for (int i = 0; i < REQUESTS; i++) {
+        http_send(other, "GET /x", "", NULL, 0);
+        assert_int_equal(http_receive(other, false).status, 404);
+    }
     assert_in_range(node_statistic(node, "io", "rchar:"), 0, 512 * MIB);
     for (int i = 0; i < 500; i++)
         expect_noise(http_receive(greedy, false), VALUE_BYTES);
