@@ -631,9 +631,10 @@ char *http_many(const struct node *node, const char *line, const char *options,
         "exec curl --no-progress-meter --fail-early -m 120 --parallel "
         "--parallel-immediate"
         " --parallel-max 32 -H Expect: -o /dev/null -w '%%{http_code}\\n' %s %s"
-        " -X %.*s '127.0.0.1:%d%s[0-%d]' >statuses 2>curl.log",
+        " -X %.*s '%s:%d%s[0-%d]' >statuses 2>curl.log",
         options, body != NULL ? "-T body" : "", (int)(target - line), line,
-        node->port, target, count - 1);
+        node->host != NULL ? node->host : "127.0.0.1", node->port, target,
+        count - 1);
 
     /* A flood may last longer than process_wait() would wait. */
     while (process_is_running(curl))
