@@ -139,10 +139,12 @@ launch() {
     started="$started $name"
 }
 
+# A 200 from /_ready promises half of the partitions. Only "ok" promises all.
 is_ready() {
-    path=_ready
-    [ "$1" != etcd ] || path=health
-    curl --fail -o /dev/null "$(url "$1")/$path" && is_running "$1"
+    case $1 in
+    etcd) curl --fail -o /dev/null "$(url etcd)/health" ;;
+    node*) [ "$(curl "$(url "$1")/_ready")" = ok ] ;;
+    esac && is_running "$1"
 }
 
 # A node is ready as soon as it reaches a quorum. But the cluster survives the
