@@ -1,5 +1,5 @@
 #!/bin/sh
-# Run the commands of README.md as they are written there (make test-readme).
+# Run the commands of README.md and .ops/README.md as written (make test-readme).
 #
 # The commands use fixed ports, addresses and paths, so the script moves into
 # namespaces of its own. It needs no privileges, and all of its processes and
@@ -55,30 +55,27 @@ prints() {
     [ "$output" = "$1" ] || ! echo "expected '$1', but got '$output'"
 }
 
-# code TEXT: Print the README's first block or span of code that contains TEXT.
-# If there is none, print a command that fails.
+# code TEXT: Print the shortest block or span of code in the guide that contains
+# TEXT. If there is none, print a command that fails.
 code() {
     awk -F '`' -v text="$1" '
-        function offer(code) { if (!found && index(code, text)) found = code }
-        /^```/ { offer(block); block = ""; is_block = !is_block; next }
+        function offer(code) {
+            if (index(code, text) && (!found || length(code) < length(found))) found = code
+        }
+        /^ *```/ { offer(block); block = ""; is_block = !is_block; next }
         is_block { block = block $0 "\n"; next }
         { for (i = 2; i < NF; i += 2) offer($i) }
-        END { print found ? found : "echo The README lacks this command; false" }
-    ' README.md
+        END { print found ? found : "echo The guide lacks this command; false" }
+    ' .ops/README.md
 }
 
 step "Links"
 find . -name '*.md' -exec grep -HoP '(\]\(|src=")\K[^:)"#]+(?=[)"#])' {} + >/run/links
 while IFS=: read -r text path; do run test -e "${text%/*}/$path"; done </run/links
 
-step "The flags that -help prints"
-./estoraje -help | awk '$1 ~ /^-[a-z]/ { sub(/,/, ""); print $1 }' >/run/flags
-run test -s /run/flags
-while read -r flag; do run grep "^|.*\`$flag\`" README.md; done </run/flags
-
-step "The size of the source, to the nearest thousand lines"
-size="about $((($(wc -l <estoraje.c) + 500) / 1000)),000 lines"
-run prints 2 grep -ci "$size" README.md
+step "The alerts"
+code scrape_configs >.ops/prometheus.yml
+run sh -c "cd .ops && $(code promtool)"
 
 # ---- The local cluster.
 
@@ -92,21 +89,29 @@ page_shows() {
         --virtual-time-budget=1000 http://localhost:8000/ring | grep "$1"
 }
 
-step "The quick start, with variables that etcd would obey"
+# Leave out blanks, and the versions and checksums that differ from run to run.
+normalize() { sed -E 's/[0-9a-f]{8,}/HEX/g; s/[[:space:]]+$//; /^$/d' "$1"; }
+
+step "The README's examples, with variables that etcd would obey"
 export ETCD_NAME=other ETCD_DATA_DIR=/run/other ETCD_INITIAL_CLUSTER_STATE=existing
 export ETCDCTL_ENDPOINTS=localhost:1
-code 'make start' >/run/session
-run sh -c "$(sed -n '1s/^\$ //p' /run/session) | grep -xF '$(sed -n 2p /run/session)'"
-run prints "$(sed '1,2d; /^\$ /d' /run/session)" \
-    timeout 1 sh -ec "exec 2>/dev/null; $(sed -n '1d; s/^\$ //p' /run/session)"
-run sh -c "$(code 'cat data/node1/view') | grep node3"
+run make start
+sed -n '/^```console/,/^```$/p' README.md | grep -v '^```' >/run/session
+run sh -ec "exec >/run/printed; $(sed -n 's/^\$ \(.*\)/\1; echo/p' /run/session)"
+run prints "$(grep -v '^\$ ' /run/session | normalize -)" normalize /run/printed
+run cmp copy.png .ops/ring.png
 run sh -c 'make status | grep "node3.*false"'
 
 step "The ring page$(command -v chromium >/dev/null || echo ' is skipped without chromium')"
 eventually page_shows '>32 partitions lack a replica'
 run make start
 eventually page_shows '>All 32 partitions'
-run prints hello curl -s localhost:8002/greeting
+
+step "make start refills a node whose directory has been deleted"
+rm -r data/node3
+eventually sh -c '! curl localhost:8002/_health'
+run make start
+run grep -x hello data/node3/01.log
 
 step "make stop, after the checkout has been renamed"
 mv '/run/a checkout' /run/renamed
@@ -131,11 +136,8 @@ run sh -c '! make -C /run/second stop'
 run curl -f localhost:8000/_ready
 run make stop
 
-step "make bench prints a table with the README's rows and columns"
-shape() { sed -n '/^| Median/,/^$/p' "$1" | sed -E 's/\| ([0-9]|TODO)[^|]*/| N /g' | grep .; }
+step "make bench"
 run make -s bench ROUNDS=1 DURATION=1
-cp /run/output /run/table
-run prints "$(shape README.md)" shape /run/table
 run all_have_stopped
 unset ETCD_NAME ETCD_DATA_DIR ETCD_INITIAL_CLUSTER_STATE ETCDCTL_ENDPOINTS
 
@@ -177,7 +179,7 @@ on() {
     done
 }
 
-# set_up MACHINES: Install the program and start a node, as the README says.
+# set_up MACHINES: Install the program and start a node, as the guide says.
 set_up() {
     for name in $1; do
         on "$name" "$(code 'systemctl enable' |
@@ -185,38 +187,25 @@ set_up() {
     done
 }
 
-lose_disk() { on "$1" 'systemctl stop estoraje && rm -r /var/lib/private/estoraje'; }
+# replace MACHINES: Lose their disks, and start them again.
+replace() {
+    on "$1" 'systemctl stop estoraje && rm -r /var/lib/private/estoraje /var/estoraje.log'
+    on "$1" "$(code '$/ -replace/')"
+    for name in $1; do eventually grep refilling "/run/$name/var/estoraje.log"; done
+    on "$1" "$(code 's/ -replace//')"
+    on "$1" '! grep -e -replace /etc/default/estoraje'
+}
 
-# is_healthy MACHINES: All of them say that exactly these nodes are in place.
+# is_healthy MACHINES: The guide's check shows exactly these nodes, all well.
 is_healthy() {
-    for name in $1; do
-        curl -fsm 5 "$(host "$name"):8000/_ready" &&
-            prints "$1" sh -c "curl -sm 5 $(host "$name"):8000/_cluster_status | jq -r '
-                select(.etcd and (.moving | not)) |
-                [.nodes[] | select(.reachable).name] | sort | join(\" \")'" || return 1
-    done
+    sh -c "$(code 'for node in')" 2>&1 |
+        sed 's/:8000 .*"moving":false,"etcd":true} ok$//' >/run/check
+    prints "$(for name in $1; do host "$name"; done)" sort /run/check
 }
 
 # write_keys MACHINE VALUE; has_keys MACHINE VALUE
 write_keys() { run curl -fsS --fail-early -d "$2" "$(host "$1"):8000/key[1-200]"; }
 has_keys() { prints 200 sh -c "curl -s -w '\n' '$(host "$1"):8000/key[1-200]' | grep -cx $2"; }
-
-# alerts_are MACHINE ALERT...: promtool plays the node's current metrics for ten
-# minutes, in which each one that is not 0 keeps growing.
-alerts_are() {
-    code 'groups:' >/run/alerts.yml
-    {
-        echo '{rule_files: [alerts.yml], tests: [{interval: 15s, input_series: ['
-        curl -s "$(host "$1"):8000/_metrics" |
-            sed -n "s/^\(estoraje.*\) \(.*\)/{series: '\1', values: '\2+\2x40'},/p"
-        echo "], promql_expr_test: [{eval_time: 10m, expr: 'group by (alertname)
-            (ALERTS{alertstate=\"firing\"})', exp_samples: ["
-        shift
-        for alert; do echo "{labels: '{alertname=\"$alert\"}', value: 1},"; done
-        echo ']}]}]}'
-    } >/run/scenario.yml
-    promtool test rules /run/scenario.yml
-}
 
 for name in a b c d; do
     mkdir -p /run/$name/etc/default /run/$name/etc/systemd/system /run/$name/var \
@@ -227,76 +216,69 @@ done
 
 step "Starting three machines"
 on a "$(code 'systemctl restart etcd')"
+eventually sh -c "$(code 'endpoint health')"
 set_up 'a b c'
 eventually is_healthy 'a b c'
-run sh -c "$(code 'curl 10.0.0.1:8000/_cluster_status') | jq -e '.moving == false'"
 write_keys a old
-run alerts_are a
+
+step "The nodes have the metrics that the alerts use"
+grep -o 'estoraje_[a-z_]*' .ops/alerts.yml >/run/metrics
+while read -r metric; do on a "curl 10.0.0.1:8000/_metrics | grep -w $metric"; done </run/metrics
 
 step "An upgrade"
-on c "$(code 'systemctl restart estoraje')"
+on c "$(code 'make install') && $(code 'systemctl restart estoraje')"
 eventually is_healthy 'a b c'
 
 step "Adding a node, and removing it"
 set_up d
 eventually is_healthy 'a b c d'
 run has_keys d old
-on a "$(code 'curl -X DELETE')"
+on a "$(code '.partitions[]') | grep -x '31.log [a-d]'"
+on a "$(code 'df -h') && $(code 'curl -X DELETE')"
 eventually is_healthy 'a b c'
 eventually test ! -e /run/d/var/estoraje.pid
 
 step "Replacing a node"
-lose_disk c
-eventually alerts_are a NodeOrEtcdDown
-set_up c
+replace c
 eventually is_healthy 'a b c'
 run has_keys c old
 
-step "A corrupt log"
+step "A corrupt log, and a bad sector"
 on b 'systemctl stop estoraje && sed -i s/old/bad/ /var/lib/private/estoraje/07.log &&
     systemctl start estoraje'
 eventually is_healthy 'a b c'
-run alerts_are b DiskFullOrCorrupt
-on b 'rm /var/lib/private/estoraje/07.corrupt'
-eventually alerts_are b
+on b "$(code 'rm /var')"
+on b "$(code 07.unreadable)"
+eventually is_healthy 'a b c'
 
 step "Backing up and restoring"
-on a "$(code 'copy=~/backup')"
-on a "$(code 'copy=~/backup')"
-on a "mv ~/backup-* ~/backup
-    timeout 2 $(code '-dataPath COPY' | sed 's|COPY|~/backup|') 2>&1 | grep ready"
+on a "$(code 'mkdir ~/backup')"
+on a "($(code '-port 8100')) | grep -x 200 && $(code '8000/?list') | grep -x 200"
 write_keys a new
-code 'del estoraje/view' >/run/restore
-while read -r line; do
-    case $line in
-    *'# On each machine.') on 'a b c' "$line" ;;
-    *'# On a.') on a "$line" ;;
-    *'# On the others.') on 'b c' "$line" ;;
-    *) run test -z "$line" ;;
-    esac
-done </run/restore
+on 'a b c' "$(code 'mkdir $old')"
+on a "$(code 'del estoraje/view')"
+eventually sh -c "$(code '8000/_ready') | grep 'two nodes'"
+on 'b c' "$(code 'systemctl start estoraje')"
 eventually is_healthy 'a b c'
 run has_keys c old
+
+step "Salvaging a backup"
+on a "sed -i '3s/old/bad/' ~/backup/07.log && $(code 'touch ~/backup')"
+on a "($(code '-port 8100')) | grep -x 199"
 
 step "A lost view"
 on a 'systemctl stop etcd && rm -r /var/default.etcd && systemctl start etcd'
 eventually grep etcdctl /run/a/var/estoraje.log
-run alerts_are a NodeOrEtcdDown
 write_keys b new
 on a "$(code 'put estoraje/view')"
 eventually is_healthy 'a b c'
 
-step "A lost majority"
+step "Two lost replicas"
 eventually prints 200 sh -c 'cat /run/a/var/lib/private/estoraje/*.log | grep -cx new'
-lose_disk 'b c'
-set_up 'b c'
-eventually grep accept-loss /run/b/var/estoraje.log
+replace 'b c'
 eventually sh -c 'curl -s 10.0.0.1:8000/_ready | grep accept-loss'
-eventually grep accept-loss /run/c/var/estoraje.log
-run prints 503 curl -so /dev/null -w '%{http_code}' 10.0.0.1:8000/key1
-eventually alerts_are a RequestsFail
 on b "$(code 'touch /var')"
 eventually is_healthy 'a b c'
 run has_keys c new
 
-step "The README's commands work"
+step "The commands of both documents work"
