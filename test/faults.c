@@ -16,10 +16,12 @@
  *     wrong-clock      the time of day is two minutes ahead
  *     stopped-clock    the monotonic clock stands still, so nothing times out;
  *                      switch this on only before the node starts
+ *     unset-clock      the time of day stays in the first second of 1970
  *     traced-reads     the file $FAULTS.trace gets an "a" for each advice to
  *                      prefetch, and an "r" for each read
  *
- * A call that hangs creates the file $FAULTS.NAME.met.
+ * A call that hangs creates the file $FAULTS.NAME.met. If $KILL_AT is N, the
+ * node gets SIGKILL just before its Nth write, sync, rename or unlink.
  *
  * For pass_time(), both clocks of every node are ahead by one second for each
  * byte of the file $SANDBOX/time-passed.
@@ -32,6 +34,7 @@
 #include <fcntl.h>
 #include <limits.h>
 #include <pthread.h>
+#include <signal.h>
 #include <stdatomic.h>
 #include <stdbool.h>
 #include <stdio.h>
@@ -77,6 +80,24 @@ static int failure(int error) {
 
 /* ---- The disk */
 
+static void kill_if_due(void) {
+    static _Atomic int calls;
+    const char *kill_at = getenv("KILL_AT");
+
+    if (kill_at != NULL && ++calls == atoi(kill_at))
+        raise(SIGKILL);
+}
+
+int rename(const char *name, const char *new_name) {
+    kill_if_due();
+    return REAL(rename)(name, new_name);
+}
+
+int unlink(const char *name) {
+    kill_if_due();
+    return REAL(unlink)(name);
+}
+
 /* The bytes that slow-disk has taken since the latest sync began. */
 static _Atomic size_t unsynced_bytes;
 
@@ -91,6 +112,8 @@ static void slow_disk_flush(void) {
 
 int fsync(int fd) {
     struct stat info;
+
+    kill_if_due();
 
     /* This leaves the real disk out, because other tests may load it. */
     if (is_on("slow-disk")) {
@@ -129,6 +152,7 @@ int posix_fadvise64(int fd, off64_t offset, off64_t len, int advice) {
 }
 
 ssize_t pwrite64(int fd, const void *data, size_t len, off64_t offset) {
+    kill_if_due();
     if (is_on("failing-write"))
         return failure(EIO);
     if (is_on("no-space"))
@@ -165,6 +189,8 @@ static time_t passed_seconds(void) {
 int clock_gettime(clockid_t id, struct timespec *now) {
     if (REAL(clock_gettime)(id, now) < 0)
         return -1;
+    if (id == CLOCK_REALTIME && is_on("unset-clock"))
+        now->tv_sec = 0;
     now->tv_sec += passed_seconds();
     if (id == CLOCK_REALTIME && is_on("wrong-clock"))
         now->tv_sec += WRONG_SECONDS;
