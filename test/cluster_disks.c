@@ -291,7 +291,7 @@ TEST_CASE(backup_of_a_running_node_founds_a_new_cluster) {
     batch_expect_listed(f, (struct batch){.prefix = deleted.prefix});
 
     /* If the backup passed for d, it would bring deleted keys back. */
-    backup->flags = text("%s -name d -replace", d->flags);
+    backup->flags = text("%s -name d", d->flags);
     node_spawn(backup);
     expect_exit(backup, 1, "empty directory");
 }
