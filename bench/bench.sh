@@ -68,9 +68,9 @@ print_table() {
 # measure_small [MODE_PREFIX]
 measure_small() {
     fill 5000 $KIB "${1-}"
-    measure 'GET/s, 1 KiB' "${1-}GET" 64
+    measure 'GET/s, 1 KiB' "${1-}GET" 63
     measure 'GET/s, 1 KiB, one client' "${1-}GET" 1
-    measure 'PUT/s, 1 KiB' "${1-}PUT" 64
+    measure 'PUT/s, 1 KiB' "${1-}PUT" 63
 }
 
 # measure_estoraje 'N nodes'
@@ -80,12 +80,12 @@ measure_estoraje() {
     measure_small
     [ "$round" != 1 ] || check
     fill 64 $MIB
-    measure 'GET/s, 1 MiB' GET 8
-    measure 'PUT/s, 1 MiB' PUT 8
+    measure 'GET/s, 1 MiB' GET 6
+    measure 'PUT/s, 1 MiB' PUT 6
     start_estoraje "${1% *}" second
     fill 5000 $KIB
     # shellcheck disable=SC2016 # The backquotes are Markdown.
-    measure 'PUT/s, 1 KiB, `-sync second`' PUT 64
+    measure 'PUT/s, 1 KiB, `-sync second`' PUT 63
 }
 
 # measure_etcd 'N members'
@@ -147,8 +147,8 @@ case_writes() {
     begin 'estoraje, 3 nodes'
     start_estoraje 3
     fill 5000 $KIB
-    measure 'Requests/s, 1 KiB, 10% PUTs' mixed 64
-    measure 'PUT/s, 1 KiB, new keys' new 64
+    measure 'Requests/s, 1 KiB, 10% PUTs' mixed 63
+    measure 'PUT/s, 1 KiB, new keys' new 63
 }
 
 bytes_read() { awk '/^read_bytes/ { print $2 }' "/proc/$(pid server1)/io"; }
@@ -162,9 +162,9 @@ case_cold() {
         fill $((MIB / kib)) $((kib * KIB))
         drop_logs
         before=$(bytes_read)
-        measure "GET/s, $kib KiB, cold" cold 64
+        measure "GET/s, $kib KiB, cold" cold 63
         record "Bytes from the disk per byte served, $kib KiB" \
-            "$(calculate "($(bytes_read) - $before) / $requests / $value_bytes")"
+            "$(calculate "($(bytes_read) - $before) / $(figure requests) / $value_bytes")"
     done
     finish server1 TERM
     drop_logs

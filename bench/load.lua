@@ -6,8 +6,8 @@
 -- slower than the server, so the modes that are measured check only statuses
 -- and the total size. The mode "check" compares every byte.
 --
--- The script exits with 1 after any error. Otherwise, its last line of output
--- has the requests per second, and the requests in all.
+-- The script exits with 1 after any error. Otherwise, it ends with the figures
+-- that bench.sh reads.
 
 local function fail(message)
     print(message)
@@ -134,5 +134,6 @@ function done(summary)
     if mode[1] == once_each then fail("not all keys were written in time") end
     if requests == 0 then fail("no response came") end
     if mode.reads_values and not has_values then fail("values are missing") end
-    print(requests / summary.duration * 1e6 .. " " .. requests)
+    print("requests: " .. requests)
+    print("rate: " .. requests / summary.duration * 1e6)
 end

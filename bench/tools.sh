@@ -109,9 +109,9 @@ start_etcd() {
     await_servers 4 $((3 + $1)) is_healthy
 }
 
-# A node is settled when it serves, and says that all $nodes have joined.
+# A node is settled when it serves all keys, and says that all $nodes have joined.
 is_settled() {
-    http "$1/_ready" &&
+    [ "$(http "$1/_ready")" = ok ] &&
         [ "$(http "$1/_cluster_status" | grep -o '"Ready"' | wc -l)" = "$nodes" ]
 }
 
@@ -139,11 +139,13 @@ start_estoraje() {
 
 # ---- Load. It goes to the $urls, and uses $keys keys with $value_bytes each.
 
-# launch_wrk MODE CONNECTIONS SECONDS THREADS
-launch_wrk() {
+# run_wrk MODE CONNECTIONS SECONDS THREADS
+# wrk runs in the background, so that we act on a signal at once.
+run_wrk() {
     # shellcheck disable=SC2086 # $urls is a list.
     launch wrk wrk -c "$2" -d "$3" -t "$4" --timeout 30 -s bench/load.lua \
         "${urls%%[[:space:]]*}" -- "$1" "$keys" "$value_bytes" $urls
+    finish wrk
 }
 
 # fill KEYS VALUE_BYTES [MODE_PREFIX]
@@ -151,26 +153,22 @@ launch_wrk() {
 fill() {
     keys=$1
     value_bytes=$2
-    launch_wrk "${3-}fill" $((value_bytes > 4096 ? 4 : 256)) "$TIMEOUT" 1
-    finish wrk
+    run_wrk "${3-}fill" $((value_bytes > 4096 ? 4 : 256)) "$TIMEOUT" 1
     sync --file-system "$dir"
 }
 
 # Compare every byte of the responses for a second.
-check() {
-    launch_wrk check 12 1 12
-    finish wrk
-}
+check() { run_wrk check 12 1 12; }
 
-# measure ROW MODE CONNECTIONS: Run wrk once, record the rate, and set $requests.
-# Each URL gets a thread, if there are enough connections.
+# figure NAME: Print a result of the latest run of wrk. See load.lua.
+figure() { sed -n "s/^$1: //p" "$dir/wrk.out"; }
+
+# measure ROW MODE CONNECTIONS [SECONDS]: Run wrk once, and record the rate.
+# A thread of wrk talks to only one server, so a cluster needs three. A single
+# server gets three as well. wrk gives each thread equally many connections.
 measure() {
-    threads=$(echo "$urls" | wc -w)
-    launch_wrk "$2" "$3" "$DURATION" $((threads < $3 ? threads : $3))
-    finish wrk
-    figures=$(tail -n 1 "$dir/wrk.out")
-    requests=${figures#* }
-    record "$1" "${figures% *}"
+    run_wrk "$2" "$3" "${4:-$DURATION}" $(($3 == 1 ? 1 : 3))
+    record "$1" "$(figure rate)"
 }
 
 # Remove the nodes' logs from the page cache. They must have been synced.
