@@ -4,10 +4,10 @@
 #
 # Usage: make bench [SETTING=VALUE...]
 #
-#   CASES     the functions case_* to run; the default is 'requests pause'
+#   CASES     the functions case_* to run; 'requests pause sustained'
 #   ESTORAJE  the executable to measure
-#   ROUNDS    how often each figure is measured; 5
-#   DURATION  the seconds per run; 2
+#   ROUNDS    how often each figure is measured; 3
+#   DURATION  the seconds per run; 2. The sustained run takes 15 times as long
 #   PORT      the first of the ten ports that the servers may use
 #   DIR       where the servers keep their data. The default is build/, because
 #             /tmp may be in memory, where a sync is free.
@@ -15,7 +15,7 @@ set -eu
 export LC_ALL=C
 cd "$(dirname "$0")/.."
 
-: "${CASES:=requests pause}" "${ESTORAJE:=./estoraje}" "${ROUNDS:=5}"
+: "${CASES:=requests pause sustained}" "${ESTORAJE:=./estoraje}" "${ROUNDS:=3}"
 : "${DURATION:=2}" "${PORT:=21000}" "${DIR:=build}"
 TIMEOUT=600 # We give up on a step after so many seconds.
 KIB=1024
@@ -33,7 +33,10 @@ begin() {
 }
 
 # record ROW FIGURE
-record() { echo "$1|$column|$2" >>"$dir/results"; }
+record() {
+    printf '    %s: %g\n' "$1" "$2" >&2
+    echo "$1|$column|$2" >>"$dir/results"
+}
 
 # distinct FIELD: Print a field's values in the order of their first use.
 distinct() { cut -d '|' -f "$1" "$dir/results" | awk '!seen[$0]++'; }
@@ -44,8 +47,8 @@ print_cell() {
         function short(x) { return sprintf("%.3g", x) + 0 }
         { sorted[NR] = $1 }
         END {
-            if (NR > 0) printf " %s (%s–%s)", short(sorted[int((NR + 1) / 2)]),
-                short(sorted[1]), short(sorted[NR])
+            if (NR > 0) printf " %s", short(sorted[int((NR + 1) / 2)])
+            if (NR > 1) printf " (%s–%s)", short(sorted[1]), short(sorted[NR])
             printf " |"
         }'
 }
@@ -68,9 +71,9 @@ print_table() {
 # measure_small [MODE_PREFIX]
 measure_small() {
     fill 5000 $KIB "${1-}"
-    measure 'GET/s, 1 KiB' "${1-}GET" 63
-    measure 'GET/s, 1 KiB, one client' "${1-}GET" 1
-    measure 'PUT/s, 1 KiB' "${1-}PUT" 63
+    measure 'Reads/s, 1 KiB' "${1-}read" 63
+    measure 'Reads/s, 1 KiB, one client' "${1-}read" 1
+    measure 'Writes/s, 1 KiB' "${1-}write" 63
 }
 
 # measure_estoraje 'N nodes'
@@ -80,12 +83,12 @@ measure_estoraje() {
     measure_small
     [ "$round" != 1 ] || check
     fill 64 $MIB
-    measure 'GET/s, 1 MiB' GET 6
-    measure 'PUT/s, 1 MiB' PUT 6
+    measure 'Reads/s, 1 MiB' read 6
+    measure 'Writes/s, 1 MiB' write 6
     start_estoraje "${1% *}" second
     fill 5000 $KIB
     # shellcheck disable=SC2016 # The backquotes are Markdown.
-    measure 'PUT/s, 1 KiB, `-sync second`' PUT 63
+    measure 'Writes/s, 1 KiB, `-sync second`' write 63
 }
 
 # measure_etcd 'N members'
@@ -141,15 +144,50 @@ case_pause() {
     done
 }
 
-# ---- Other work, which the README's table does not show.
+# ---- A longer run, beside repair and compaction.
 
-case_writes() {
+keys_of_node3() { http "$(url 3)/_metrics" | sed -n 's/^estoraje_keys //p'; }
+
+# A compaction replaces a log by a new file, with another inode or time of birth.
+list_logs() { stat -c '%n %i %w' "$dir"/server*/*.log; }
+
+# measure_sustained MODE
+measure_sustained() {
+    echo "    Reading and writing for $((15 * DURATION)) s" >&2
+    measure 'Sustained: requests/s' "$1" 63 $((15 * DURATION))
+    for latency in median '99th percentile' maximum; do
+        record "Sustained: $latency in ms" "$(figure "$latency in ms")"
+    done
+}
+
+case_sustained() {
+    [ "$round" = "$ROUNDS" ] || return 0
     begin 'estoraje, 3 nodes'
     start_estoraje 3
-    fill 5000 $KIB
-    measure 'Requests/s, 1 KiB, 10% PUTs' mixed 63
-    measure 'PUT/s, 1 KiB, new keys' new 63
+    fill 20000 100
+
+    # Node 3 misses 100,000 more keys. The clients will use only the first
+    # 20,000, so every key that node 3 gains is the work of repair.
+    finish server3 TERM
+    urls=$(url 1)
+    fill 120000 100
+    fill 20000 $KIB
+    start_nodes 3 3
+
+    old_logs=$(list_logs)
+    old_keys=$(keys_of_node3)
+    measure_sustained mixed
+    record 'Sustained: keys repaired' $(($(keys_of_node3) - old_keys))
+    record 'Sustained: logs compacted, of 96' "$(list_logs | grep -cvxF "$old_logs")"
+    check
+
+    begin 'etcd, 3 members'
+    start_etcd 3
+    fill 20000 $KIB etcd_
+    measure_sustained etcd_mixed
 }
+
+# ---- Harder cases, which run only if CASES names them.
 
 bytes_read() { awk '/^read_bytes/ { print $2 }' "/proc/$(pid server1)/io"; }
 
@@ -162,7 +200,7 @@ case_cold() {
         fill $((MIB / kib)) $((kib * KIB))
         drop_logs
         before=$(bytes_read)
-        measure "GET/s, $kib KiB, cold" cold 63
+        measure "Reads/s, $kib KiB, cold" cold 63
         record "Bytes from the disk per byte served, $kib KiB" \
             "$(calculate "($(bytes_read) - $before) / $(figure requests) / $value_bytes")"
     done
@@ -172,7 +210,7 @@ case_cold() {
     record 'MB/s of a cold restart' "$(calculate "1024 * $MIB / 1e6 / $seconds")"
 }
 
-has_all_keys() { http "$(url 3)/_metrics" | grep -qx "estoraje_keys $keys"; }
+has_all_keys() { [ "$(keys_of_node3)" = "$keys" ]; }
 
 catch_up() {
     start_nodes 3 3
@@ -217,7 +255,7 @@ dir=$(mktemp -d "$DIR/bench.XXXXXX")
 trap clean_up EXIT
 trap 'exit 1' HUP INT PIPE TERM
 
-# A machine's speed drifts, so five runs in a row could all be lucky. Each round
+# A machine's speed drifts, so several runs in a row could all be lucky. Each round
 # therefore starts every store afresh, and runs each workload on it once.
 for round in $(seq "$ROUNDS"); do
     for case_name in $CASES; do

@@ -20,19 +20,12 @@ local function format(method, path, body)
         .. "\r\n" .. (body or "")
 end
 
--- Keys are numbered from 1. Each value begins with the path of its key.
+-- Keys are numbered from 1. Each value begins with the path of its key. We write
+-- with POST, which means the same as PUT, because the Go original has no PUT.
 local function path_of(key) return string.format("/bench-%08d", key) end
 local function value_of(key) return path_of(key) .. padding end
 local function get(key) return format("GET", path_of(key)) end
-local function put(key) return format("PUT", path_of(key), value_of(key)) end
-local function mixed(key) return math.random(10) == 1 and put(key) or get(key) end
-
-local new_keys = 0
-local function put_new(key)
-    new_keys = new_keys + 1
-    local path = string.format("/new-%d-%d", thread_index, new_keys)
-    return format("PUT", path, value_of(key))
-end
+local function put(key) return format("POST", path_of(key), value_of(key)) end
 
 -- etcd wants base64, in which any four letters or digits stand for three bytes.
 local etcd_value = ',"value":"' .. string.rep("dnZ2", 341) .. 'dg=="' -- This is 1 KiB.
@@ -41,6 +34,10 @@ local function etcd(op, key, rest)
 end
 local function etcd_get(key) return etcd("range", key, "") end
 local function etcd_put(key) return etcd("put", key, etcd_value) end
+
+local function either(first, second)
+    return function(key) return math.random(2) == 1 and first(key) or second(key) end
+end
 
 local function at_random(make_request)
     function request() return make_request(math.random(key_count)) end
@@ -59,7 +56,10 @@ end
 -- Send one request for each key, in pipelined batches, and then exit.
 local function once_each(make_request)
     local BATCH = 16
-    local sent, answered = -BATCH, 0 -- wrk only parses the first batch.
+    local sent, answered = 0, 0
+
+    -- wrk parses the first batch of its first thread, but does not send it.
+    if thread_index == 0 then sent = -BATCH end
 
     function request()
         local batch = {}
@@ -93,15 +93,15 @@ local function check()
 end
 
 local MODES = {
-    GET = { at_random, get, reads_values = true },
+    read = { at_random, get, reads_values = true },
     cold = { scattered, get, reads_values = true },
-    PUT = { at_random, put },
-    mixed = { at_random, mixed },
-    new = { at_random, put_new },
+    write = { at_random, put },
+    mixed = { at_random, either(get, put) },
     fill = { once_each, put },
     check = { check },
-    etcd_GET = { at_random, etcd_get, reads_values = true },
-    etcd_PUT = { at_random, etcd_put },
+    etcd_read = { at_random, etcd_get, reads_values = true },
+    etcd_write = { at_random, etcd_put },
+    etcd_mixed = { at_random, either(etcd_get, etcd_put) },
     etcd_fill = { once_each, etcd_put },
 }
 
@@ -124,7 +124,7 @@ function init(args)
     send(make_request)
 end
 
-function done(summary)
+function done(summary, latency)
     local mode, requests = MODES[threads[1]:get("mode_name")], summary.requests
     local has_values = summary.bytes >= requests * #threads[1]:get("padding")
 
@@ -136,4 +136,7 @@ function done(summary)
     if mode.reads_values and not has_values then fail("values are missing") end
     print("requests: " .. requests)
     print("rate: " .. requests / summary.duration * 1e6)
+    print("median in ms: " .. latency:percentile(50) / 1000)
+    print("99th percentile in ms: " .. latency:percentile(99) / 1000)
+    print("maximum in ms: " .. latency.max / 1000)
 end
