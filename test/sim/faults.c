@@ -164,15 +164,33 @@ static void replace_disk(struct fault f) {
         return;
     crash(f);
     f.m->disk = disk_new();
+    f.m->may_replace = true;
     loss_count++;
+}
+
+/* Restart a member without its volume, which is mounted once it has exited. */
+static void fail_to_mount(struct fault f) {
+    if (f.m->disk.epoch == 0)
+        return;
+    crash(f);
+    struct disk *volume = malloc(sizeof *volume);
+    *volume = f.m->disk;
+    f.m->disk = disk_new();
+    f.m->disk.unmounted = volume;
+    f.m->may_replace = false;
 }
 
 /* ---- Membership. */
 
 /* Start a node under a name that is in use, while the old one may still run. */
 static void replace_node(struct fault f) {
-    if (may_lose_data() && operator_start_empty(f.m->name) != NULL)
+    if (may_lose_data() && operator_start_empty(f.m->name, true) != NULL)
         loss_count++;
+}
+
+/* Do the same by mistake, and so without -replace. */
+static void copy_config(struct fault f) {
+    operator_start_empty(f.m->name, false);
 }
 
 static void add_node(struct fault f) {
@@ -187,7 +205,7 @@ static void add_node(struct fault f) {
             used_count++;
     }
     if (used_count < MACHINES - 2 && strchr(etcd_view.names, name) == NULL)
-        operator_start_empty(name);
+        operator_start_empty(name, false);
 }
 
 static void *removal_main(void *name) {
@@ -252,19 +270,20 @@ static const struct kind {
     void (*inject)(struct fault f);
     bool hits_many; /* A calm run does without it. */
 } kinds[] = {
-    KIND(crash, false),        KIND(terminate, false),
-    KIND(cut_power, false),    KIND(cut_all_power, true),
-    KIND(freeze, false),       KIND(cut_one_way, false),
-    KIND(cut_link, false),     KIND(isolate, false),
-    KIND(split, true),         KIND(delay, false),
-    KIND(clog_link, false),    KIND(reset, false),
-    KIND(freeze_etcd, false),  KIND(cut_from_etcd, false),
-    KIND(set_clock, false),    KIND(leap, true),
-    KIND(hang_disk, false),    KIND(slow_compaction, false),
-    KIND(fill_disk, false),    KIND(corrupt_log, false),
-    KIND(delete_log, false),   KIND(replace_disk, false),
-    KIND(replace_node, false), KIND(add_node, false),
-    KIND(remove_node, false),  KIND(detour, true),
+    KIND(crash, false),         KIND(terminate, false),
+    KIND(cut_power, false),     KIND(cut_all_power, true),
+    KIND(freeze, false),        KIND(cut_one_way, false),
+    KIND(cut_link, false),      KIND(isolate, false),
+    KIND(split, true),          KIND(delay, false),
+    KIND(clog_link, false),     KIND(reset, false),
+    KIND(freeze_etcd, false),   KIND(cut_from_etcd, false),
+    KIND(set_clock, false),     KIND(leap, true),
+    KIND(hang_disk, false),     KIND(slow_compaction, false),
+    KIND(fill_disk, false),     KIND(corrupt_log, false),
+    KIND(delete_log, false),    KIND(replace_disk, false),
+    KIND(replace_node, false),  KIND(add_node, false),
+    KIND(remove_node, false),   KIND(detour, true),
+    KIND(fail_to_mount, false), KIND(copy_config, false),
 };
 
 static struct fiber *injector; /* Set while it waits for the next fault. */
