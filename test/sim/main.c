@@ -68,13 +68,14 @@ static void *direct(void *unused) {
     }
     sleep_for(3 * SECOND);
 
-    /* A restart shows what the logs really hold, and finds any corruption. If
-     * all nodes restart, old tombstones in their logs may hide a mistake. */
+    /* A restart shows what the logs really hold. If all nodes restart, old
+     * tombstones in their logs may hide a mistake. */
     int restart_percent = (int)PICK(0, 40, 100);
     FOR_EACH_MACHINE(m)
-        if (random_below(100) < restart_percent || m->disk.is_corrupt)
+        if (random_below(100) < restart_percent)
             process_kill(m, false);
     operator_settle();
+    operator_check_scrubbing();
     operator_check_records();
     _exit(0);
     return unused;
