@@ -88,6 +88,13 @@ TEST_CASE(etcd_that_refuses_writes_is_logged_once) {
     pass_time(30);
     assert_int_equal(node_logged(a, "etcd is back"), 0);
 
+    /* A proposal may succeed late, so the next process must keep its id. */
+    node_kill(a);
+    char *id = file_read("a/id", NULL);
+    node_spawn(a);
+    WAIT_UNTIL(node_logged(a, "cannot use etcd") > 0);
+    assert_string_equal(file_read("a/id", NULL), id);
+
     etcdctl("alarm disarm");
     cluster_add("b");
     assert_int_equal(node_logged(a, "cannot use etcd"), 1);
