@@ -136,6 +136,20 @@ TEST_CASE(upload_may_wait_for_its_turn_while_other_requests_pass) {
     expect_noise(http(node, "GET /key", "", NULL), VALUE_MAX);
 }
 
+/* These values are not large, but their buffers are. */
+TEST_CASE(slow_uploads_of_almost_large_values_hold_up_no_read) {
+    struct node *node = node_run("");
+    FILE *uploads[800];
+
+    assert_int_equal(upload(node, "PUT /large", MIB), 200);
+    for (size_t i = 0; i < COUNT(uploads); i++)
+        uploads[i] =
+            http_start(node, "PUT /key", "Content-Length: 131000\r\n", NULL);
+    expect_noise(http(node, "GET /large", "", NULL), MIB);
+    for (size_t i = 0; i < COUNT(uploads); i++)
+        fclose(uploads[i]);
+}
+
 TEST_CASE(write_that_cannot_be_synced_fails_after_five_seconds) {
     struct node *node = node_run("");
 
