@@ -120,6 +120,12 @@ TEST_CASE(corrupt_or_missing_log_is_refilled) {
     expect_exit(c, 1, ".corrupt");
     MUST("cmp damaged %s && cmp damaged-again %s", set_aside, log);
 
+    /* A bad digit in the id must not pass for a replacement of the node. */
+    MUST("sed -i.intact '1s/^[^0]/0/; t; 1s/^0/1/' c/id");
+    node_spawn(c);
+    expect_exit(c, 1, "c/id");
+    MUST("mv c/id.intact c/id");
+
     /* One flipped bit makes the header look like that of another version. */
     MUST("rm %s && sed -i '1s/^estoraje 4/estoraje 5/' %s", set_aside, log);
     node_spawn(c);
