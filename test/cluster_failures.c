@@ -116,6 +116,7 @@ TEST_CASE(node_with_a_wrong_clock_is_left_out) {
     node_fault(c, "wrong-clock", true);
     WAIT_UNTIL(is_unready_with(c, "clock"));
     http_expect(c, "PUT /key", "", "refused", 503);
+    assert_int_equal(remove_node(c, "a"), 409);
     load_progress();
 
     node_fault(c, "wrong-clock", false);
