@@ -252,7 +252,9 @@ on b "$(code 07.unreadable)"
 eventually is_healthy 'a b c'
 
 step "Backing up and restoring"
-on a "$(code 'mkdir ~/backup')"
+on a "backup=~/empty && ! ($(code '-port 8100'))"
+on a "$(code 'mkdir $backup')"
+backup=$(echo /run/a/backup-*) && export backup
 on a "($(code '-port 8100')) | grep -x 200 && $(code '8000/?list') | grep -x 200"
 write_keys a new
 on 'a b c' "$(code 'mkdir $old')"
@@ -263,7 +265,8 @@ eventually is_healthy 'a b c'
 run has_keys c old
 
 step "Salvaging a backup"
-on a "sed -i '3s/old/bad/' ~/backup/07.log && $(code 'touch ~/backup')"
+on a "sed -i '3s/old/bad/' $backup/07.log && ! ($(code '-port 8100'))"
+on a "$(code 'touch $backup')"
 on a "($(code '-port 8100')) | grep -x 199"
 
 step "A lost view"
