@@ -328,11 +328,9 @@ TEST_CASE(curl_can_read_each_listed_key) {
 /* So many keys of 1 KB are more than the buffers of a socket hold. */
 #define LONG_KEYS 8000
 
-static void long_keys_write(const struct node *node, const char *method,
-                            char name) {
-    const char *line = text("%s /%s%c", method, repeated('k', 1000), name);
-
-    http_expect_many(node, line, "", LONG_KEYS, 200);
+static void long_keys_write(const struct node *node, int count) {
+    http_expect_many(node, text("PUT /%s", repeated('s', 1000)), "", count,
+                     200);
 }
 
 /* Request a listing, and leave it unread once it has begun. */
@@ -344,7 +342,7 @@ static FILE *listing_start(const struct node *node, const char *version) {
     return connection;
 }
 
-/* Expect a whole listing that repeats no key, and has all keys named 's'. */
+/* Expect a whole listing that repeats no key, and has all the long ones. */
 static void expect_listing(FILE *connection) {
     struct response listing = http_receive(connection, false);
 
@@ -355,15 +353,17 @@ static void expect_listing(FILE *connection) {
 }
 
 TEST_CASE(listing_has_each_key_once_despite_writes) {
-    struct node *node = node_run("-sync second");
+    struct node *node = node_run_without_timeouts("-sync second");
 
-    long_keys_write(node, "PUT", 's');
-    long_keys_write(node, "PUT", 'd');
+    long_keys_write(node, LONG_KEYS);
+    http_expect_many(node, "PUT /deleted", "", 1000, 200);
     FILE *first = listing_start(node, "1.1");
     FILE *second = http_start(node, "GET /?list", "", NULL);
-    long_keys_write(node, "PUT", 's');
-    long_keys_write(node, "PUT", 'n');
-    long_keys_write(node, "DELETE", 'd');
+
+    /* The new keys are enough to make the tables of the index grow. */
+    long_keys_write(node, 1000);
+    http_expect_many(node, "PUT /new", "", 9000, 200);
+    http_expect_many(node, "DELETE /deleted", "", 1000, 200);
     expect_listing(first);
     expect_listing(second);
 }
@@ -373,7 +373,7 @@ TEST_CASE(listing_that_breaks_off_looks_broken) {
     const char *const versions[] = {"1.1", "1.0"};
     struct node *node = node_run("-sync second");
 
-    long_keys_write(node, "PUT", 's');
+    long_keys_write(node, LONG_KEYS);
     for (size_t i = 0; i < COUNT(versions); i++) {
         /* A listing whose client leaves must not hold up the next one. */
         fclose(listing_start(node, versions[i]));

@@ -255,6 +255,11 @@ struct node *node_run(const char *flags) {
     return node;
 }
 
+struct node *node_run_without_timeouts(const char *flags) {
+    file_write("a.stopped-clock", "", 0);
+    return node_run(flags);
+}
+
 /* Send a signal, unless it is 0, and wait for the node's end. No other signal
  * may be the cause of that. Return the exit code. */
 static int node_end(struct node *node, int signal_number) {

@@ -144,8 +144,10 @@ struct node *node_new(const char *name);
 void node_spawn(struct node *node);
 void node_start(struct node *node);
 
-/* Start a node named "a" with these flags. */
+/* Start a node named "a" with these flags. The second form stops its clock, for
+ * a test that keeps clients waiting for as long as a busy machine needs. */
 struct node *node_run(const char *flags);
+struct node *node_run_without_timeouts(const char *flags);
 
 /* Wait until the node has ended, and return its exit code. A crash or a report
  * from a sanitizer fails the test. */

@@ -56,7 +56,7 @@ TEST_CASE(values_have_up_to_16_mib) {
 /* The responses add up to 1 GB, so the node has to wait for the client. */
 TEST_CASE(unread_responses_hold_up_nobody_else) {
     enum { REQUESTS = 16000, VALUE_BYTES = 64000 };
-    struct node *node = node_run("");
+    struct node *node = node_run_without_timeouts("");
     FILE *greedy = http_connect(node), *other = http_connect(node);
     const char *request = "GET /k HTTP/1.1\r\n\r\n";
 
@@ -170,12 +170,10 @@ TEST_CASE(write_that_cannot_be_synced_fails_after_five_seconds) {
 /* If the node appended all writes of a flood, a slow disk would be busy with
  * them long after their clients have given up. */
 TEST_CASE(flood_of_small_writes_leaves_a_bounded_backlog) {
-    struct node *node = node_new("a");
+    struct node *node = node_run_without_timeouts("");
     char *value = repeated('v', 65536);
     FILE *writers[700];
 
-    node_fault(node, "stopped-clock", true);
-    node_start(node);
     node_fault(node, "hanging-sync", true);
     for (size_t i = 0; i < COUNT(writers); i++)
         writers[i] = http_start(node, text("PUT /%zu", i), "", value);
@@ -217,16 +215,21 @@ TEST_CASE(too_many_clients_do_no_harm) {
 TEST_CASE(chunked_uploads_do_not_wait_for_each_other_forever) {
     struct node *node = node_run("");
     char *chunk = text("8000\r\n%s\r\n", repeated('v', 0x8000));
-    FILE *uploads[800];
+    FILE *uploads[600];
 
     for (size_t i = 0; i < COUNT(uploads); i++)
         uploads[i] = http_start(node, "PUT /key", CHUNKED, NULL);
-    for (int round = 0; round < 4; round++) {
+    for (int round = 0; round < 5; round++) {
         for (size_t i = 0; i < COUNT(uploads); i++)
             http_print(uploads[i], chunk);
         http_expect(node, "GET /_health", "", NULL, 200);
     }
+
+    /* Each upload ends too early, which the node sees when its turn comes. */
     for (size_t i = 0; i < COUNT(uploads); i++)
-        fclose(uploads[i]);
-    assert_int_equal(upload(node, "PUT /large", MIB), 200);
+        shutdown(fileno(uploads[i]), SHUT_WR);
+    for (size_t i = 0; i < COUNT(uploads); i++) {
+        http_has_input(uploads[i], 4 * PATIENCE_MS);
+        assert_int_equal(http_finish(uploads[i]).status, 400);
+    }
 }

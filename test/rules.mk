@@ -28,7 +28,7 @@ PROGRAMS := $(FOUND:%=build/test/%)
 JOBS     ?= 6
 
 test: ## Run the tests (or one program: make test-http ONLY='*chunk*')
-	@echo 'The tests take about two minutes on two cores.'
+	@echo 'The tests take two to four minutes on two cores.'
 	@$(MAKE) -s -j2 $(SERVER) $(SIM)/server.so $(SIM)/sim $(NAMES:%=build/test/%)
 	@export RESULTS=build/test/results && : >$$RESULTS; \
 	    $(MAKE) -s -j$(JOBS) --keep-going $(NAMES:%=test-%) test-sim; \
