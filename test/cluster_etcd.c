@@ -295,7 +295,7 @@ TEST_CASE(view_of_a_later_version_is_refused_as_that) {
 TEST_CASE(key_in_the_url_names_the_cluster) {
     cluster_create();
     c->flags = d->flags =
-        text("-etcd http://127.0.0.1:%d/second,http://localhost:%d/second",
+        text("-etcd http://127.0.0.1:%d/second,http://127.0.0.1:%d/second",
              port_reserve(), etcd.port);
     cluster_add("ab");
     put(a, "/key", "first");

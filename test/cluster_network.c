@@ -160,11 +160,13 @@ TEST_CASE(nodes_have_names_and_ipv6_addresses) {
     network_create();
     if (shell("ip address show lo | grep -q ::1") != 0)
         test_skip("this system has no IPv6");
+    if (shell("getent hosts localhost >/dev/null") != 0)
+        test_skip("/etc/hosts does not have localhost");
 
     /* These three nodes run on the router. */
     a->prefix = "";
     a->host = NULL;
-    a->flags = text("%s -host localhost", e->flags);
+    a->flags = text("-etcd http://localhost:%d -host localhost", etcd.port);
     e->flags = text("-etcd http://[::1]:%d -host ::1 -listen ::", etcd.port);
     cluster_add("aef");
 
