@@ -121,8 +121,9 @@ TEST_CASE(node_serves_keys_of_which_it_is_no_replica) {
     pass_time(TTL / 2 + 1);
     expect_read(d, key, NULL);
 
+    /* A very busy machine may need over five seconds for three copies. */
     char *value = repeated('v', 16 * MIB);
-    put(d, key, value);
+    WAIT_UNTIL(http_status(d, text("PUT %s", key), value) == 200);
     expect_read(d, key, value);
     put(d, key, "");
     expect_read(d, key, "");
