@@ -143,7 +143,7 @@ static bool fetches_most_values_once(const char *key) {
     return cluster_io("d", "rchar:") - bytes < 16 * 8 * MIB;
 }
 
-TEST_CASE(busy_link_gets_no_second_copies) {
+static void busy_link(void) {
     network_create();
     cluster_add("abcd");
     char *key = key_placed("", "d");
@@ -152,6 +152,13 @@ TEST_CASE(busy_link_gets_no_second_copies) {
               d->host) != 0)
         test_skip("this system has no `tc tbf`");
     WAIT_UNTIL(fetches_most_values_once(key));
+}
+
+/* The nodes must be faster than the link. So only `make test-floods` runs this
+ * test, alone and without sanitizers. */
+__attribute__((constructor)) static void busy_link_register(void) {
+    if (getenv("IS_FLOOD") != NULL)
+        test_register("busy_link_gets_no_second_copies", busy_link);
 }
 
 /* ---- Addresses */

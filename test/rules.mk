@@ -35,9 +35,10 @@ test: ## Run the tests (or one program: make test-http ONLY='*chunk*')
 	    test/run.sh --totals $$?
 test-%: build/test/% $(SERVER)
 	@ESTORAJE='$(ESTORAJE)' test/run.sh $<
-test-floods: build/test/floods plain-server
+test-floods: build/test/floods build/test/cluster_network plain-server
 	@echo 'The floods take about two minutes.'
 	@ESTORAJE='$(PLAIN)' test/run.sh $<
+	@ESTORAJE='$(PLAIN)' IS_FLOOD=1 ONLY='busy_link*' test/run.sh build/test/cluster_network
 soak: build/test/soak plain-server
 	@ESTORAJE='$(PLAIN)' test/soak.sh
 test-sim:
