@@ -170,10 +170,13 @@ TEST_CASE(nodes_have_names_and_ipv6_addresses) {
     if (shell("getent hosts localhost >/dev/null") != 0)
         test_skip("/etc/hosts does not have localhost");
 
-    /* These three nodes run on the router. */
+    /* These three nodes run on the router. Many systems resolve localhost to
+     * ::1 first, but the test sends its requests to 127.0.0.1. */
     a->prefix = "";
     a->host = NULL;
-    a->flags = text("-etcd http://localhost:%d -host localhost", etcd.port);
+    a->flags =
+        text("-etcd http://localhost:%d -host localhost -listen 127.0.0.1",
+             etcd.port);
     e->flags = text("-etcd http://[::1]:%d -host ::1 -listen ::", etcd.port);
     cluster_add("aef");
 
