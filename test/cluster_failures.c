@@ -154,6 +154,14 @@ TEST_CASE(partition_without_two_replicas_waits_for_one_of_them) {
     /* A listing that lacks a partition must not look complete. */
     assert_int_not_equal(http_finish(listing).status, 200);
 
+    /* From now on, such requests do not tie up their clients' connections. */
+    FILE *writer = http_start(a, text("PUT %s", stranded), "", "refused");
+    assert_true(http_has_input(writer, 2 * MOMENT_MS));
+    struct response refusal = http_finish(writer);
+    assert_int_equal(refusal.status, 503);
+    assert_null(strstr(refusal.body, "too slow"));
+    expect_read(a, unharmed, "value");
+
     node_start(d);
     WAIT_UNTIL(is_ready(a) && is_ready(b));
     expect_read(a, stranded, "value");
