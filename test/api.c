@@ -10,6 +10,7 @@
 #define ETAG                "\"TAG\""
 #define IF_MATCH(list)      "If-Match: " list "\r\n"
 #define IF_NONE_MATCH(list) "If-None-Match: " list "\r\n"
+#define RANGE(range)        "Range: bytes=" range "\r\n"
 #define TYPE(type)          "Content-Type: " type "\r\n"
 #define TTL(seconds)        "TTL: " seconds "\r\n"
 
@@ -77,7 +78,6 @@ TEST_CASE(values_are_created_replaced_and_deleted) {
           {"PUT /key", "", 200, "one"},
           {"GET /key", "", 200, "one", "ETag: " ETAG "\r\n"},
           {"HEAD /key", "", 200, "", "Content-Length: 3\r\n"},
-          {"GET /key", "Range: bytes=1-\r\n", 200, "one"},
           {"GET /key", text("X: %s\r\n", repeated('x', 16000)), 200, "one"},
           {"PATCH /key", "", REFUSED, "two"},
           {"delete /key", "", REFUSED},
@@ -199,6 +199,32 @@ TEST_CASE(read_gets_304_if_the_client_has_the_value) {
           {"GET /key", IF_MATCH("\"x\""), 200, "1"},
           {"DELETE /key", "", 200},
           {"GET /key", IF_NONE_MATCH(ETAG), 404});
+}
+
+TEST_CASE(one_range_is_served_and_any_other_is_ignored) {
+    STEPS({"GET /key", RANGE("0-"), 404},
+          {"PUT /key", TYPE("a/b"), 200, "abcd"},
+          {"GET /key", RANGE("1-2"), 206, "bc", "Range: bytes 1-2/4\r\n"},
+          {"GET /key", RANGE("3-"), 206, "d", "ETag: " ETAG},
+          {"GET /key", RANGE("-3"), 206, "bcd", TYPE("a/b")},
+          {"GET /key", RANGE("-5"), 206, "abcd", "bytes 0-3/4"},
+          {"GET /key", RANGE("2-99999999999999999999"), 206, "cd"},
+          {"GET /key", RANGE("4-"), 416, NULL, "Range: bytes */4\r\n"},
+          {"GET /key", RANGE("-0"), 416},
+          {"GET /key", RANGE("2-1"), 200, "abcd", "Accept-Ranges: bytes\r\n"},
+          {"GET /key", RANGE("-"), 200, "abcd"},
+          {"GET /key", RANGE("0-0,2-2"), 200, "abcd"},
+          {"GET /key", RANGE("0-0") RANGE("2-2"), 200, "abcd"},
+          {"GET /key", RANGE("1-") "If-Range: " ETAG "\r\n", 200, "abcd"},
+          {"GET /key", RANGE("1-") IF_MATCH(ETAG), 200, "abcd"},
+          {"GET /key", RANGE("1-") "If-Unmodified-Since: x\r\n", 200, "abcd"},
+          {"GET /key", RANGE("1-") "If-Modified-Since: x\r\n", 206, "bcd"},
+          {"GET /key", RANGE("9-") IF_NONE_MATCH(ETAG), 304},
+          {"HEAD /key", RANGE("1-"), 200, "", "Content-Length: 4\r\n"},
+          {"PUT /key", "", 200, text("a%s", repeated('b', MIB))},
+          {"GET /key", RANGE("1-") IF_NONE_MATCH("x"), 206, repeated('b', MIB)},
+          {"PUT /key", "", 200, ""},
+          {"GET /key", RANGE("-1"), 416});
 }
 
 TEST_CASE(ttl_is_a_number_of_seconds) {
