@@ -256,6 +256,33 @@ TEST_CASE(lost_majority_needs_accept_loss_each_time) {
     expect_read(b, "/key", "value");
 }
 
+/* ---- Rollbacks */
+
+TEST_CASE(old_copy_of_a_directory_is_refused_and_revives_no_key) {
+    cluster_start("abc");
+    batch_put(a, old_keys);
+    batch_await(c, old_keys);
+    MUST("cp -R c snapshot");
+    batch_delete(a, old_keys);
+    WITHIN_MINUTES(15, node_metric(a, "keys") + node_metric(b, "keys") == 0);
+    node_kill(c);
+    MUST("mv c current && mv snapshot c");
+    node_spawn(c);
+    expect_exit(c, 1, "old copy");
+
+    /* The refusal outlasts the memory of the peers. */
+    cluster_kill("ab");
+    cluster_spawn("abc");
+    expect_exit(c, 1, "-replace");
+
+    MUST("rm -r c && mv current c && sed -i.intact s/0/x/ c/generation");
+    node_spawn(c);
+    expect_exit(c, 1, "generation is corrupt");
+    MUST("mv c/generation.intact c/generation");
+    cluster_add("c");
+    batch_expect_listed(c, (struct batch){.prefix = old_keys.prefix});
+}
+
 /* ---- Backups */
 
 /* A client overwrites a value all the time, so that its log grows and is

@@ -98,10 +98,11 @@ static FILE *member_start_and_dial(const char *view) {
 TEST_CASE(replica_reads_a_fixed_directory_and_gives_fixed_replies) {
     member_create();
     file_write("a/03.log", LOG, strlen(LOG));
+    MUST("echo 000000000000000c >a/generation");
     FILE *link = member_start_and_dial(view_text(12, ""));
 
     SEND(link, "PING 0 0 0 0 0 0 0 0 0 \n");
-    receive(link, "PONG 0 " ANY " 0 0 0 0 0 0 0 \n");
+    receive(link, "PONG 0 " ANY " 0 0 0 0 0 c 0 \n");
     SEND(link, "QUERY 1 %s 1 0 0 0 0 0 0 a%%2021\n", wall_time());
     receive(link, "HAVE 1 0 0 0 " VERSION " " SIZE " 0 0 a%2021\n");
     SEND(link, "FETCH 2 %s 1 0 0 0 " SIZE " 0 0 a%%2021\n", wall_time());
