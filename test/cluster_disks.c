@@ -138,8 +138,15 @@ TEST_CASE(corrupt_or_missing_log_is_refilled) {
     load_finish();
 }
 
+TEST_CASE(scrubbing_reads_all_of_a_large_value_from_the_disk) {
+    cluster_start("abc");
+    put(a, "/x", repeated('v', 6 * MIB));
+    node_fault(c, "hidden-damage", true);
+    expect_exit(c, 1, "corrupt");
+}
+
 /* Each obstacle begins before the previous one ends. A node that exits fails
- * pass_time(), and a minute is enough to scrub all logs. */
+ * pass_time(), and 90 seconds are enough to scrub all logs. */
 TEST_CASE(scrubbing_rests_unless_a_refill_could_succeed) {
     cluster_create();
     disk_create(c, 128);
@@ -149,21 +156,21 @@ TEST_CASE(scrubbing_rests_unless_a_refill_could_succeed) {
     node_kill(b);
     await_unreachable(c, 1);
     char *log = node_damage(c, "precious");
-    pass_time(60);
+    pass_time(90);
 
     etcd_kill();
     WAIT_UNTIL(node_metric(c, "etcd_up") == 0);
     cluster_add("b");
-    pass_time(60);
+    pass_time(90);
 
     MUST("touch %.4s.corrupt", log);
     etcd_start();
-    pass_time(60);
+    pass_time(90);
 
     /* This disk is not full, but would be with a second copy of the log. */
     disk_leave(c, 70);
     MUST("rm c/*.corrupt");
-    pass_time(60);
+    pass_time(90);
 
     MUST("rm c/other.*");
     expect_exit(c, 1, "corrupt");

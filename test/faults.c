@@ -11,6 +11,7 @@
  *     slow-sync        a sync takes three seconds
  *     slow-disk        a sync takes as long as a disk of 20 MB/s needs for all
  *                      that the process has written, to whichever file
+ *     hidden-damage    a file's byte at 5 MiB changes when it leaves the cache
  *     no-space         a write fails with ENOSPC, although the disk has space
  *     over-quota       a write fails with EDQUOT
  *     wrong-clock      the time of day is two minutes ahead
@@ -45,6 +46,7 @@
 
 #define SLOW_SECONDS  3
 #define BYTES_PER_US  20
+#define DAMAGE_OFFSET (5 << 20)
 #define WRONG_SECONDS 120
 
 /* Call the function of libc that `name` replaces. */
@@ -146,6 +148,10 @@ static void trace_add(const char *letter) {
 
 /* A program that asks for 64-bit offsets calls these three by these names. */
 int posix_fadvise64(int fd, off64_t offset, off64_t len, int advice) {
+    bool has_damage = offset <= DAMAGE_OFFSET && DAMAGE_OFFSET < offset + len;
+
+    if (advice == POSIX_FADV_DONTNEED && has_damage && is_on("hidden-damage"))
+        REAL(pwrite64)(fd, "?", 1, DAMAGE_OFFSET);
     if (advice == POSIX_FADV_WILLNEED)
         trace_add("a");
     return REAL(posix_fadvise64)(fd, offset, len, advice);

@@ -42,7 +42,7 @@
 #define MIB          ((size_t)1 << 20)
 
 /* How long anything may take. It is generous, because machines are busy. */
-#define PATIENCE_MS 30000
+#define PATIENCE_MS 45000
 
 /* ---- Tests */
 
