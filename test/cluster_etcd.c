@@ -154,6 +154,16 @@ TEST_CASE(restored_etcd_gets_the_newest_view_back) {
     follow_advice_and_finish();
 }
 
+/* After a restore, two histories may reach one epoch by different removals. */
+TEST_CASE(view_of_our_epoch_with_another_removal_is_not_ours) {
+    cluster_start("abc");
+    char *lines = output("sed '$d; 2s/Ready/Leaving/' a/view");
+    MUST("echo '%schecksum %08x' >forked", lines,
+         (uint32_t)ring_hash(0, lines, strlen(lines)));
+    etcdctl("put estoraje/view <forked");
+    WAIT_UNTIL(node_logged(a, ADVICE) > 0);
+}
+
 /* Start a node that is not running on a new port, and wait for etcd to know. */
 static void node_move(struct node *node) {
     node->port = port_reserve();
