@@ -1,7 +1,10 @@
 #!/bin/sh
-# Run one etcd and three nodes on this machine (make start, stop and status).
+# Run one etcd and some nodes on this machine (make start, stop and status).
 #
-# The nodes listen on ports 8000 to 8002, and etcd on 9379 and 9380. If PORT is
+# A start brings up all members of the cluster, and then adds nodes until there
+# are NODES, by default three. It never removes one.
+#
+# The nodes listen on ports from 8000 on, and etcd on 9379 and 9380. If PORT is
 # set, it replaces 8000, and all other ports move by as much. The file data/port
 # has the PORT with which the running processes were started.
 #
@@ -12,7 +15,8 @@
 set -u
 cd "$(dirname "$0")/.." || exit 1
 CHECKOUT=$(pwd -P)
-NODES="node1 node2 node3"
+NODES=${NODES:-3}
+ALL_NODES="node1 node2 node3 node4 node5 node6 node7 node8 node9"
 DEFAULT_PORT=8000
 requested_port=${PORT-}
 PORT=$(cat data/port 2>/dev/null) || PORT=${requested_port:-$DEFAULT_PORT}
@@ -73,10 +77,31 @@ is_running() { [ -n "$(pid "$1")" ]; }
 has_stopped() { ! is_running "$1"; }
 
 any_is_running() {
-    for name in etcd $NODES; do
+    for name in etcd $ALL_NODES; do
         is_running "$name" && return
     done
     return 1
+}
+
+# Print the list of nodes, or nothing before the first start. Each node has a
+# copy, whose first line ends with the epoch. The highest epoch is the newest.
+view() {
+    newest=$(grep -Hs ' epoch ' data/node?/view | sort -n -k 6 | tail -n 1)
+    [ -z "$newest" ] || cat "${newest%%:*}"
+}
+
+members() { view | cut -d ' ' -f 2 | grep -x 'node[1-9]' | sort; }
+nobody_is_leaving() { ! view | grep -qw Leaving; }
+
+# Print as many unused names as the cluster needs to have NODES nodes.
+newcomers() {
+    count=$(members | wc -l)
+    for name in $ALL_NODES; do
+        [ $count -lt "$NODES" ] || break
+        members | grep -qx "$name" && continue
+        echo "$name"
+        count=$((count + 1))
+    done
 }
 
 # Set PORT for a start. The ports cannot change while any process is running.
@@ -96,7 +121,7 @@ choose_ports() {
 
 # A process that has just been killed may keep its ports for a moment.
 check_ports() {
-    for name in $NODES etcd; do
+    for name in $(members) $(newcomers) etcd; do
         is_running "$name" && continue
         wait_until 2 port_is_free "$(port "$name")" ||
             fail "Another program has port $(port "$name"). To move all ports,\
@@ -139,6 +164,12 @@ launch() {
     started="$started $name"
 }
 
+# With -replace, a node whose directory a user has deleted is refilled.
+launch_node() {
+    launch "$1" ./estoraje -name "$1" -etcd "$(url etcd)" -replace \
+        -port "$(port "$1")" -dataPath "data/$1"
+}
+
 # A 200 from /_ready promises half of the partitions. Only "ok" promises all.
 is_ready() {
     case $1 in
@@ -148,11 +179,11 @@ is_ready() {
 }
 
 # A node is ready as soon as it reaches a quorum. But the cluster survives the
-# loss of a node only when all three have joined, and have links to each other.
+# loss of a node only when all nodes have joined, and have links to each other.
 is_settled() {
     json=$(curl "$(url "$1")/_cluster_status" | tr -d ' \n')
     echo "$json" | grep -q '"moving":false' || return 1
-    for other in $NODES; do
+    for other in $nodes; do
         echo "$json" | grep -q "\"$other\"[^}]*\"reachable\":true" || return 1
     done
 }
@@ -171,9 +202,32 @@ $(tail -n 5 "data/$name.log")"
     done
 }
 
+# welcome NAME...: Store the ring page, and tell the user what to try.
+welcome() {
+    curl --fail --retry 3 -T .ops/ring.html -H 'Content-Type: text/html' \
+        "$(url "$1")/ring" ||
+        fail "The nodes run, but cannot store the ring page. See data/$1.log."
+    first=localhost:$(port "$1")
+    ports=
+    for last in "$@"; do ports="${ports:+$ports, }$(port "$last")"; done
+    cat <<END
+$# nodes are ready on localhost, ports $ports.
+  Store a value:   curl -d hello $first/greeting
+  Read it back:    curl localhost:$(port "$2")/greeting
+  Watch the nodes: http://$first/ring, or tail -f data/node*.log
+  Stop them:       make stop
+END
+    [ $# -le 3 ] || echo "  Remove one:      curl -X DELETE $first/_nodes/delete/$last"
+}
+
 start() {
+    case $NODES in
+    [3-9]) ;;
+    *) fail "NODES must be a number from 3 to 9, not $NODES." ;;
+    esac
+
     # If a user has deleted data/, the nodes exit, but etcd goes on with its view.
-    [ -d data/etcd ] || terminate $NODES etcd
+    [ -d data/etcd ] || terminate $ALL_NODES etcd
     choose_ports
     check_ports
     mkdir -p data && echo "$PORT" >data/port || exit 1
@@ -186,28 +240,28 @@ start() {
         --listen-client-urls "$(url etcd)" --advertise-client-urls "$(url etcd)"
     await is_ready etcd
 
-    # With -replace, a node whose directory a user has deleted is refilled.
-    for node in $NODES; do
-        launch "$node" ./estoraje -name "$node" -etcd "$(url etcd)" -replace \
-            -port "$(port "$node")" -dataPath "data/$node"
+    # A removal that is under way must end before we count the members.
+    for node in $(members); do launch_node "$node"; done
+    wait_until 60 nobody_is_leaving ||
+        fail "A node is still being removed. See \`make status\` and data/node*.log."
+    nodes=$(members)
+
+    # A newcomer that has a view has been removed earlier. Other nodes have taken
+    # over its keys, and it can join again only with an empty directory.
+    for node in $(newcomers); do
+        terminate "$node"
+        [ ! -e "data/$node/view" ] || rm -r "data/$node"
+        launch_node "$node"
+        nodes="$nodes $node"
     done
-    await is_ready $NODES
-    await is_settled $NODES
-    curl --fail --retry 3 -T .ops/ring.html -H 'Content-Type: text/html' \
-        "$(url node1)/ring" ||
-        fail "The nodes run, but cannot store the ring page. See data/node1.log."
-    cat <<END
-Three nodes are ready on localhost, ports $PORT, $(port node2) and $(port node3).
-  Store a value:   curl -d hello localhost:$PORT/greeting
-  Read it back:    curl localhost:$(port node2)/greeting
-  Watch the nodes: http://localhost:$PORT/ring, or tail -f data/node*.log
-  Stop them:       make stop
-END
+    await is_ready $nodes
+    await is_settled $nodes
+    welcome $(members)
 }
 
 stop() {
     if any_is_running; then
-        terminate $NODES etcd
+        terminate $ALL_NODES etcd
         echo "The cluster has stopped."
         [ ! -d data/etcd ] || echo "Its data remains in data/."
     elif port_is_free "$(port etcd)"; then
@@ -220,7 +274,7 @@ stop() {
 
 # Print the status that the first responding node reports, without the partitions.
 status() {
-    for node in $NODES; do
+    for node in $ALL_NODES; do
         is_running "$node" || continue
         json=$(curl --fail "$(url "$node")/_cluster_status") || continue
         echo "$json" | tr -d ' \n' | sed 's/,"partitions".*/}/' |
