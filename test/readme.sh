@@ -96,11 +96,24 @@ step "The README's examples, with variables that etcd would obey"
 export ETCD_NAME=other ETCD_DATA_DIR=/run/other ETCD_INITIAL_CLUSTER_STATE=existing
 export ETCDCTL_ENDPOINTS=localhost:1
 run make start
-sed -n '/^```console/,/^```$/p' README.md | grep -v '^```' >/run/session
+sed -n '/^```console/,/^```$/p; s/^make start NODES=.*/$ & >\&2/p' README.md |
+    grep -v '^```' >/run/session
 run sh -ec "exec >/run/printed; $(sed -n 's/^\$ \(.*\)/\1; echo/p' /run/session)"
 run prints "$(grep -v '^\$ ' /run/session | normalize -)" normalize /run/printed
 run cmp copy.png .ops/ring.png
-run sh -c 'make status | grep "node3.*false"'
+
+step "make start adds a removed node again only if asked, and then keeps it"
+run make stop start
+run prints 3 sh -c 'make status | grep -c name'
+run make start NODES=4
+run make stop
+run all_have_stopped
+run make start
+run prints hello curl -s localhost:8003/greeting
+run curl -fX DELETE localhost:8000/_nodes/delete/node4
+run make start
+kill -9 "$(cat data/node3.pid)"
+eventually sh -c 'make status | grep "node3.*false"'
 
 step "The ring page$(command -v chromium >/dev/null || echo ' is skipped without chromium')"
 eventually page_shows '>32 partitions lack a replica'
