@@ -200,7 +200,8 @@ case_cold() {
         fill $((MIB / kib)) $((kib * KIB))
         drop_logs
         before=$(bytes_read)
-        measure "Reads/s, $kib KiB, cold" cold 63
+        run_wrk cold $((kib == 4 ? 63 : 6)) "$DURATION" 1
+        record "Reads/s, $kib KiB, cold" "$(figure rate)"
         record "Bytes from the disk per byte served, $kib KiB" \
             "$(calculate "($(bytes_read) - $before) / $(figure requests) / $value_bytes")"
     done

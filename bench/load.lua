@@ -44,6 +44,7 @@ local function at_random(make_request)
 end
 
 -- Jump through the keys by a large prime, so that none comes twice in one pass.
+-- wrk must have one thread, because a second would read the same keys again.
 local function scattered(make_request)
     local key = 0
 
