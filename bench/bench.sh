@@ -8,7 +8,7 @@
 #   ESTORAJE  the executable to measure
 #   ROUNDS    how often each figure is measured; 3
 #   DURATION  the seconds per run; 2. The sustained run takes 15 times as long
-#   PORT      the first of the ten ports that the servers may use
+#   PORT      the servers use the twelve ports after this one; 21000
 #   DIR       where the servers keep their data. The default is build/, because
 #             /tmp may be in memory, where a sync is free.
 set -eu
@@ -71,9 +71,11 @@ print_table() {
 # measure_small [MODE_PREFIX]
 measure_small() {
     fill 5000 $KIB "${1-}"
-    measure 'Reads/s, 1 KiB' "${1-}read" 63
+    measure 'Reads/s, 1 KiB' "${1-}read" 60
+    record_cpu 'CPU time in µs per read, 1 KiB'
     measure 'Reads/s, 1 KiB, one client' "${1-}read" 1
-    measure 'Writes/s, 1 KiB' "${1-}write" 63
+    measure 'Writes/s, 1 KiB' "${1-}write" 60
+    record_cpu 'CPU time in µs per write, 1 KiB'
 }
 
 # measure_estoraje 'N nodes'
@@ -85,10 +87,11 @@ measure_estoraje() {
     fill 64 $MIB
     measure 'Reads/s, 1 MiB' read 6
     measure 'Writes/s, 1 MiB' write 6
+    [ "$1" != '6 nodes' ] || return 0 # A second start of six nodes takes too long.
     start_estoraje "${1% *}" second
     fill 5000 $KIB
     # shellcheck disable=SC2016 # The backquotes are Markdown.
-    measure 'Writes/s, 1 KiB, `-sync second`' write 63
+    measure 'Writes/s, 1 KiB, `-sync second`' write 60
 }
 
 # measure_etcd 'N members'
@@ -103,6 +106,7 @@ case_requests() {
     measure_etcd '1 member'
     measure_estoraje '3 nodes'
     measure_etcd '3 members'
+    measure_estoraje '6 nodes'
 }
 
 # ---- What a client notices when one server of three fails.
@@ -136,11 +140,11 @@ case_pause() {
 
         begin 'etcd, 3 members'
         start_etcd 3
-        for leader in 4 5 6; do
+        for leader in 7 8 9; do
             ! http "$(url $leader)/metrics" | grep -qx 'etcd_server_is_leader 1' ||
                 break
         done
-        measure_pause "$fault" "$leader" "$(url $((leader == 4 ? 5 : 4)))/v3/kv/put"
+        measure_pause "$fault" "$leader" "$(url $((leader == 7 ? 8 : 7)))/v3/kv/put"
     done
 }
 
@@ -154,7 +158,7 @@ list_logs() { stat -c '%n %i %w' "$dir"/server*/*.log; }
 # measure_sustained MODE
 measure_sustained() {
     echo "    Reading and writing for $((15 * DURATION)) s" >&2
-    measure 'Sustained: requests/s' "$1" 63 $((15 * DURATION))
+    measure 'Sustained: requests/s' "$1" 60 $((15 * DURATION))
     for latency in median '99th percentile' maximum; do
         record "Sustained: $latency in ms" "$(figure "$latency in ms")"
     done
@@ -200,7 +204,7 @@ case_cold() {
         fill $((MIB / kib)) $((kib * KIB))
         drop_logs
         before=$(bytes_read)
-        run_wrk cold $((kib == 4 ? 63 : 6)) "$DURATION" 1
+        run_wrk cold $((kib == 4 ? 60 : 6)) "$DURATION" 1
         record "Reads/s, $kib KiB, cold" "$(figure rate)"
         record "Bytes from the disk per byte served, $kib KiB" \
             "$(calculate "($(bytes_read) - $before) / $(figure requests) / $value_bytes")"

@@ -76,8 +76,8 @@ clean_up() {
 check_ports() {
     taken=$(grep -hPos ':\K\w{4}(?= \S+ 0A )' /proc/net/tcp*) || true
     for hex in $taken; do
-        if [ $((0x$hex > PORT && 0x$hex < PORT + 10)) = 1 ]; then
-            fail "port $((0x$hex)) is in use; set PORT to move our ten ports"
+        if [ $((0x$hex > PORT && 0x$hex <= PORT + 12)) = 1 ]; then
+            fail "port $((0x$hex)) is in use; set PORT to move our twelve ports"
         fi
     done
 }
@@ -93,10 +93,10 @@ await_servers() {
 
 is_healthy() { http "$1/health"; }
 
-# start_etcd MEMBERS: They are the servers from 4 on, and use three ports more
+# start_etcd MEMBERS: They are the servers from 7 on, and use three ports more
 # for each other. etcd would obey the user's ETCD_* variables, so it gets none.
 start_etcd() {
-    members=$(seq 4 $((3 + $1)))
+    members=$(seq 7 $((6 + $1)))
     peers=$(for n in $members; do echo "$n=$(url $((n + 3)))"; done | paste -s -d ,)
     for n in $members; do
         launch "server$n" env -i PATH="$PATH" ETCD_UNSUPPORTED_ARCH=arm64 etcd \
@@ -106,7 +106,7 @@ start_etcd() {
             --listen-peer-urls "$(url $((n + 3)))" \
             --initial-advertise-peer-urls "$(url $((n + 3)))"
     done
-    await_servers 4 $((3 + $1)) is_healthy
+    await_servers 7 $((6 + $1)) is_healthy
 }
 
 # A node is settled when it serves all keys, and says that all $nodes have joined.
@@ -163,12 +163,26 @@ check() { run_wrk check 12 1 12; }
 # figure NAME: Print a result of the latest run of wrk. See load.lua.
 figure() { sed -n "s/^$1: //p" "$dir/wrk.out"; }
 
+# Print the CPU time that all servers have used, in user mode and in the kernel.
+cpu_ticks() {
+    for file in "$dir"/server*.pid; do
+        cat "/proc/$(cat "$file")/stat"
+    done | awk '{ ticks += $14 + $15 } END { print ticks }'
+}
+
 # measure ROW MODE CONNECTIONS [SECONDS]: Run wrk once, and record the rate.
-# A thread of wrk talks to only one server, so a cluster needs three. A single
-# server gets three as well. wrk gives each thread equally many connections.
+# A thread of wrk talks to only one server, and all threads have equally many
+# connections. Six threads therefore load one, three or six servers evenly.
 measure() {
-    run_wrk "$2" "$3" "${4:-$DURATION}" $(($3 == 1 ? 1 : 3))
+    ticks_before=$(cpu_ticks)
+    run_wrk "$2" "$3" "${4:-$DURATION}" $(($3 == 1 ? 1 : 6))
+    ticks=$(($(cpu_ticks) - ticks_before))
     record "$1" "$(figure rate)"
+}
+
+# record_cpu ROW: Record the microseconds per request of the latest `measure`.
+record_cpu() {
+    record "$1" "$(calculate "1e6 * $ticks / $(getconf CLK_TCK) / $(figure requests)")"
 }
 
 # Remove the nodes' logs from the page cache. They must have been synced.
