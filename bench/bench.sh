@@ -1,6 +1,6 @@
 #!/bin/sh
 # Measure estoraje with wrk, and print a table in Markdown. README.md in this
-# directory explains the method.
+# directory explains the method. If gnuplot is installed, draw build/pause.svg too.
 #
 # Usage: make bench [SETTING=VALUE...]
 #
@@ -59,8 +59,8 @@ print_table() {
     printf '\n| --- |%s\n' "$(distinct 2 | sed 's/.*/ ---: |/' | tr -d '\n')"
     distinct 1 | while read -r row; do
         printf '| %s |' "$row"
-        distinct 2 | while read -r column; do
-            grep -F "$row|$column|" "$dir/results" | print_cell
+        distinct 2 | while read -r heading; do
+            grep -F "$row|$heading|" "$dir/results" | print_cell
         done
         echo
     done
@@ -111,25 +111,43 @@ case_requests() {
 
 # ---- What a client notices when one server of three fails.
 
-is_served() { tail -n 2 "$dir/client.out" | grep -q '^200 '; }
+SUCCESS='< HTTP/1.1 200' # curl logs this, after the time of day.
+
+count_writes() { grep -c "$SUCCESS" "$dir/client.out"; }
+has_more_writes() { [ "$(count_writes)" -gt "$1" ]; }
+
+# list_writes N: Print the start and the end of each write, in seconds after the
+# end of the Nth. A write starts when the previous one has succeeded.
+list_writes() {
+    grep "$SUCCESS" "$dir/client.out" | awk -F '[: ]' -v n="$1" '
+        { at[NR] = 3600 * $1 + 60 * $2 + $3 }
+        at[NR] < at[1] { at[NR] += 86400 } # Midnight has passed.
+        END { for (i = 2; i <= NR; i++) print at[i - 1] - at[n], at[i] - at[n] }'
+}
 
 # measure_pause 'STATE SIGNAL' VICTIM URL
 # A client of another server sends one write after the other, and we record its
 # longest wait for a success. It abandons a write after a quarter of a second.
 # Otherwise, a write that went to etcd's old leader would wait for seven seconds.
 measure_pause() {
-    launch client curl -q --silent --noproxy '*' --max-time 0.25 -o /dev/null \
-        -w '%{stderr}%{http_code} %{time_total}\n' \
-        -d '{"key":"a2V5","value":"dmFsdWU="}' "$3#[1-100000000]"
-    wait_for is_served
-    kill -s "${1#* }" "$(pid "server$2")"
-    [ "${1#* }" != KILL ] || rm "$dir/server$2.pid"
+    state=${1% *}
+    signal=${1#* }
+    launch client stdbuf -eL curl -q --silent --verbose --trace-time --noproxy '*' \
+        --max-time 0.25 -o /dev/null -d '{"key":"a2V5","value":"dmFsdWU="}' \
+        "$3#[1-100000000]"
+    wait_for has_more_writes 0
+    sleep 0.5
+
+    writes_before=$(count_writes)
+    kill -s "$signal" "$(pid "server$2")"
+    [ "$signal" != KILL ] || rm "$dir/server$2.pid"
     sleep "$DURATION"
-    wait_for is_served
-    record "Longest pause in ms, one node ${1% *}" "$(awk '
-        { pause += $2; if (pause > longest) longest = pause }
-        $1 == 200 { pause = 0 }
-        END { print 1000 * longest }' "$dir/client.out")"
+    wait_for has_more_writes "$(count_writes)"
+
+    writes=$dir/${column%,*}.$state.$round
+    list_writes "$writes_before" >"$writes"
+    record "Longest pause in ms, one node $state" \
+        "$(awk '$2 > 0 { print 1000 * ($2 - $1) }' "$writes" | sort -g | tail -n 1)"
 }
 
 case_pause() {
@@ -146,6 +164,18 @@ case_pause() {
         done
         measure_pause "$fault" "$leader" "$(url $((leader == 7 ? 8 : 7)))/v3/kv/put"
     done
+}
+
+# For each store, the chart shows the round whose pause is the table's median.
+draw_pause() {
+    for store in estoraje etcd; do
+        median_round=$(grep "killed|$store" "$dir/results" | nl | sort -g -t '|' -k 3 |
+            awk -v middle=$(((ROUNDS + 1) / 2)) 'NR == middle { print $1 }')
+        cp "$dir/$store.killed.$median_round" "$dir/$store.writes"
+    done
+    mkdir -p build
+    (cd "$dir" && gnuplot --default-settings) <bench/pause.gp >build/pause.svg
+    echo 'The chart of the pauses is in build/pause.svg.' >&2
 }
 
 # ---- A longer run, beside repair and compaction.
@@ -273,3 +303,6 @@ echo "$(nproc) CPUs ($(grep -Po -m 1 'model name\s*: \K.*' /proc/cpuinfo))," \
     "$(uname -sm), $(df --output=fstype "$dir" | tail -n 1);" \
     "$ROUNDS rounds with runs of $DURATION s"
 print_table
+if grep -q killed "$dir/results" && command -v gnuplot >/dev/null; then
+    draw_pause
+fi
