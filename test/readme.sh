@@ -188,7 +188,7 @@ host() { echo "10.0.0.$(echo "$1" | tr abcd 1234)"; }
 on() {
     for machine in $1; do
         run env HOME="/run/$machine" unshare -m sh -ec 'for place in etc var usr/local/bin
-            do mount --bind "$HOME/$place" "/$place"; done; eval "$0"' "$2"
+            do mount --rbind "$HOME/$place" "/$place"; done; eval "$0"' "$2"
     done
 }
 
@@ -265,17 +265,30 @@ on b "$(code 07.unreadable)"
 eventually is_healthy 'a b c'
 
 step "Backing up and restoring"
-on a "backup=~/empty && ! ($(code '-port 8100'))"
-on a "$(code 'mkdir $backup')"
+on a "backup=~/empty && mkdir ~/empty && ! ($(code '-port 8100'))"
+{ code calm_epoch && code '-port 8100'; } >/run/cron
+on a 'sh /run/cron'
 backup=$(echo /run/a/backup-*) && export backup
 on a "($(code '-port 8100')) | grep -x 200 && $(code '8000/?list') | grep -x 200"
 write_keys a new
-on 'a b c' "$(code 'mkdir $old')"
+on 'a b c' "$(code 'old=~')"
 on a "$(code 'del estoraje/view')"
-eventually sh -c "$(code '8000/_ready') | grep 'two nodes'"
+eventually sh -c "$(code 'curl 10.0.0.1:8000/_ready') | grep 'two nodes'"
 on 'b c' "$(code 'systemctl start estoraje')"
 eventually is_healthy 'a b c'
 run has_keys c old
+
+step "The script for cron fails during a refill, which a full disk holds up"
+on a 'systemctl stop estoraje'
+data=/run/a/var/lib/private/estoraje
+mv $data /run/data && mkdir $data && mount -t tmpfs -o size=32m none $data
+rm /run/data/07.log && cp /run/data/* $data
+on a 'systemctl start estoraje'
+eventually sh -c 'curl -s 10.0.0.1:8000/_cluster_status | grep "moving.:true"'
+eventually prints ok curl -s 10.0.0.1:8000/_ready
+on a '! sh /run/cron'
+run mount --options-mode ignore -o remount,size=256m $data
+eventually is_healthy 'a b c'
 
 step "Salvaging a backup"
 on a "sed -i '3s/old/bad/' $backup/07.log && ! ($(code '-port 8100'))"
