@@ -170,12 +170,15 @@ supervise() {
     until sh -c "echo \$\$ >$state.pid; exec ${command:-$unit}"; do
         [ "$(setting Restart)" = on-failure ] || break
         sleep 1
+        [ ! -e $state.stop ] || break
     done
     rm $state.pid
 }
 case $1 in stop | restart)
+    touch $state.stop
     [ ! -e $state.pid ] || kill $(cat $state.pid)
     while [ -e $state.pid ]; do sleep 0.1; done
+    rm $state.stop
 esac
 [ $1 = stop ] || [ -e $state.pid ] || supervise </dev/null >>$state.log 2>&1 &
 END
@@ -262,6 +265,13 @@ on b 'systemctl stop estoraje && sed -i s/old/bad/ /var/lib/private/estoraje/07.
 eventually is_healthy 'a b c'
 on b "$(code 'rm /var')"
 on b "$(code 07.unreadable)"
+eventually is_healthy 'a b c'
+
+step "A false alarm of a rollback"
+on b 'systemctl stop estoraje && echo 0 >/var/lib/private/estoraje/generation &&
+    systemctl start estoraje'
+eventually grep 'is an old copy' /run/b/var/estoraje.log
+on b "$(code 'mv id.old')"
 eventually is_healthy 'a b c'
 
 step "Backing up and restoring"
