@@ -12,7 +12,7 @@ cd "$(dirname "$0")/.." || exit 1
 
 if [ $$ != 1 ]; then
     .ops/need.sh --fetch curl etcd:etcd-server etcdctl:etcd-client jq wrk \
-        ip:iproute2 promtool:prometheus || exit 1
+        caddy ip:iproute2 promtool:prometheus || exit 1
     isolate="unshare -rnmpf --kill-child --mount-proc"
     if ! error=$($isolate ip link set lo up 2>&1); then
         echo "This user cannot create namespaces ($error). Run the check as root."
@@ -23,9 +23,9 @@ if [ $$ != 1 ]; then
 fi
 trap 'exit 1' INT TERM
 
-# The machines hide /var and /usr/local/bin, so we copy etcd too.
+# The machines hide /var and /usr/local/bin, so we copy etcd and Caddy too.
 mount -t tmpfs none /run && ip link set lo up && mkdir /run/bin '/run/a checkout' &&
-    cp "$(command -v etcd)" "$(command -v etcdctl)" /run/bin &&
+    cp "$(command -v etcd)" "$(command -v etcdctl)" "$(command -v caddy)" /run/bin &&
     cp -r --preserve=timestamps Makefile README.md ./*.[ch] estoraje test bench .ops \
         '/run/a checkout' && cd '/run/a checkout' || exit 1
 
@@ -319,5 +319,25 @@ eventually sh -c 'curl -s 10.0.0.1:8000/_ready | grep accept-loss'
 on b "$(code 'touch /var')"
 eventually is_healthy 'a b c'
 run has_keys c new
+
+step "Caddy on d refuses removals however they are spelled, but no keys"
+ip address add 10.0.0.5 dev lo && mkdir /run/d/etc/caddy
+sed 's/node\([1-3]\):/10.0.0.\1:/g; /^:8000/a bind 10.0.0.5' .ops/Caddyfile >/run/d/etc/caddy/Caddyfile
+on d 'echo caddy:x:0: >/etc/group && touch /etc/default/caddy
+    echo ExecStart=caddy run --config /etc/caddy/Caddyfile >/etc/systemd/system/caddy.service
+    systemctl start caddy'
+eventually sh -c 'curl -fI 10.0.0.5:8000/key1 | grep "^Content-Security-Policy: sandbox.$"'
+delete() { curl -so /dev/null -w '%{http_code}' -X DELETE --request-target "$1" 10.0.0.5:8000; }
+for target in /_nodes/delete/.. /%5fnodes%2fdelete/x x:http://x/_nodes/delete/x; do
+    run prints 403 delete $target
+done
+for target in /_NODES/delete/x /x/../_nodes/delete/x; do run prints 200 delete $target; done
+
+step "Locking the door"
+on d "($(code hash-password)) >/run/passwords; $(code 'import lock')"
+eventually curl -k https://10.0.0.5:8000
+cp /run/d/.local/share/caddy/pki/authorities/local/root.crt .
+run prints "$(code 'try()' | sed -n 's/.*# //p')" sh -c "$(tr : = </run/passwords; code 'try()')"
+run prints 401 curl -sk -w '%{http_code}' -H 'Host: other' https://10.0.0.5:8000/key1
 
 step "The commands of both documents work"
