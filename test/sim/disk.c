@@ -157,8 +157,10 @@ ssize_t sim_pwrite(int fd, const void *data, size_t len, off_t offset) {
 
 int sim_ftruncate(int fd, off_t size) {
     struct contents *c = &descriptor_get(fd)->file->cached;
+    bool has_more = (size_t)size < c->size;
 
-    count_if((size_t)size < c->size, "torn writes cut off");
+    count_if(has_more && c->bytes[size] != '\0', "torn writes cut off");
+    count_if(has_more && c->bytes[size] == '\0', "padding cut off");
     contents_resize(c, (size_t)size);
     return 0;
 }
