@@ -203,7 +203,9 @@ TEST_CASE(too_many_clients_do_no_harm) {
     assert_int_equal(http_receive(clients[0], false).status, 200);
     WAIT_UNTIL(http_status(node, "GET /_health", NULL) == 200);
     http_send(early, "DELETE /key", "", NULL, 0);
-    WAIT_UNTIL(shell("[ $(cat a/*.log | wc -c) -lt %zu ]", MIB) == 0);
+
+    /* The padding of all logs takes up to 2 MiB. */
+    WAIT_UNTIL(shell("[ $(cat a/*.log | wc -c) -lt %zu ]", 3 * MIB) == 0);
 
     for (size_t i = 0; i < COUNT(clients); i++)
         fclose(clients[i]);
