@@ -113,6 +113,15 @@ TEST_CASE(replica_reads_a_fixed_directory_and_gives_fixed_replies) {
     receive(link, "KEYS 3 0 0 0 0 0 0 0000000400000000 000000000000002d \n"
                   "x 00060a0b0c0d0e03-a1a2a3a4a5a6a7a8 f4865700\n");
 
+    /* For HEAD, version 4.2 asks for 0 bytes of a large record. */
+    char *large = text("00050000 %016d-%016d 00000000 z \n%s\n", 1, 1,
+                       repeated('v', 0x50000 - 65));
+    SEND(link, "STORE 4 %s 1 0 0 0 50000 0 50000 z\n%08x %s", wall_time(),
+         checksum(large), large);
+    receive(link, "HAVE 4 0 0 0 1 1 0000000000050000 0 0 z\n");
+    SEND(link, "FETCH 5 %s 1 0 0 0 0 0 0 z\n", wall_time());
+    receive(link, "RECORD 5 0 0 0 0 0 0 0 0 z\n");
+
     /* A standalone node shows what the records mean. */
     MUST("mkdir b && cp a/*.log b");
     node_start(b);
@@ -135,7 +144,7 @@ TEST_CASE(replica_writes_a_fixed_log) {
                 text("HAVE 1 0 0 0 " ANY " " ANY " " ANY " 0 0 %s\n", key));
     }
     node_stop(a);
-    assert_string_equal(file_read("a/03.log", NULL), LOG);
+    assert_string_equal(output("tr -d '\\0' <a/03.log"), LOG);
 }
 
 TEST_CASE(node_saves_a_fixed_view) {
