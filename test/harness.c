@@ -365,17 +365,29 @@ char *node_damage(const struct node *node, const char *value) {
     return log;
 }
 
-/* The disk is a tmpfs in the mount namespace of a process that only sleeps. The
- * node's directory is a link that reaches the disk through /proc. */
-void disk_create(const struct node *node, int size_mib) {
-    char *mount = text("mount -t tmpfs -o size=%dm none disk", size_mib);
-
-    if (shell("mkdir -p disk && unshare -rm %s 2>mount.log", mount) != 0)
-        test_skip("this system does not allow `unshare -rm mount`");
-    process_start("exec unshare -rm sh -ec '%s; ln -s /proc/$$/cwd/disk %s;"
+/* The disk is in the mount namespace of a process that only sleeps, and so it
+ * vanishes with that process, as does its loop device. The node's directory is
+ * a link that reaches the disk through /proc. */
+static void disk_mount(const struct node *node, const char *unshare,
+                       const char *arguments, const char *reason_to_skip) {
+    if (shell("mkdir -p disk && %s mount %s disk 2>mount.log", unshare,
+              arguments) != 0)
+        test_skip(reason_to_skip);
+    process_start("exec %s sh -ec 'mount %s disk; ln -s /proc/$$/cwd/disk %s;"
                   " exec sleep 600'",
-                  mount, node->name);
+                  unshare, arguments, node->name);
     WAIT_UNTIL(access(node->name, F_OK) == 0);
+}
+
+void disk_create(const struct node *node, int size_mib) {
+    disk_mount(node, "unshare -rm", text("-t tmpfs -o size=%dm none", size_mib),
+               "this system does not allow `unshare -rm mount`");
+}
+
+void disk_create_xfs(const struct node *node, int size_mib) {
+    MUST("mkfs.xfs -q -d file,name=%s.xfs,size=%dm", node->name, size_mib);
+    disk_mount(node, "unshare -m", text("-o loop %s.xfs", node->name),
+               "mounting XFS needs root, loop devices and a kernel with XFS");
 }
 
 void disk_leave(const struct node *node, size_t free_mib) {

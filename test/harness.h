@@ -193,8 +193,9 @@ char *node_log_with(const struct node *node, const char *part);
 char *node_damage(const struct node *node, const char *value);
 
 /* Give a node that has not started yet a disk of this size. The test is skipped
- * if the system does not allow that. */
+ * if the system does not allow that. The first form makes a tmpfs. */
 void disk_create(const struct node *node, int size_mib);
+void disk_create_xfs(const struct node *node, int size_mib);
 
 /* Let another program's file, NAME/other.data, grow or shrink until so much of
  * that disk is free. If the node is running, wait until it has noticed. */

@@ -50,7 +50,7 @@ tools:
 	@test -e /proc/self/fd || { echo 'The tests need Linux with /proc.' \
 	    'In a chroot, run: mount -t proc proc /proc'; exit 1; }
 	@$(NEED) cmocka.h:libcmocka-dev etcd:etcd-server etcdctl:etcd-client \
-	    jq wrk ip:iproute2 nft:nftables
+	    jq wrk ip:iproute2 nft:nftables mkfs.xfs:xfsprogs
 plain-server: | tools
 	@$(MAKE) -sq estoraje || { echo 'Compiling estoraje' && $(MAKE) -s estoraje; }
 

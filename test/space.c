@@ -91,6 +91,24 @@ TEST_CASE(steady_overwrites_do_not_fill_the_disk) {
         put(node, text("/%d", i % 1000), value);
 }
 
+/* XFS sets space aside behind a file that grows, and counts that as used. This
+ * disk has 336 MiB, of which 314 are free. The first round fills all but the
+ * reserve and three average logs. The second fills half of the disk, and then
+ * overwrites more than would fit without compaction. */
+TEST_CASE(xfs_is_not_full_before_its_reserve) {
+    const int keys[] = {440, 336}, writes[] = {440, 550};
+    char *value = repeated('v', MIB / 2);
+
+    for (size_t i = 0; i < COUNT(keys); i++) {
+        struct node *node = node_new(text("node%zu", i));
+
+        disk_create_xfs(node, 400);
+        node_start(node);
+        for (int j = 0; j < writes[i]; j++)
+            put(node, text("/%d", j % keys[i]), value);
+    }
+}
+
 TEST_CASE(full_disk_survives_a_crash_and_can_be_emptied) {
     struct node *node = node_on_small_disk();
 
