@@ -24,6 +24,7 @@ TEST_CASE(nodes_fail_and_restart_while_etcd_is_slow_or_down) {
     kill(etcd.pid, SIGSTOP);
     FILE *removal = http_start(a, "DELETE /_nodes/delete/c", "", NULL);
     await_etcd(a, false);
+    WAIT_UNTIL(node_logged(a, text("%d: it is silent", etcd.port)) > 0);
     node_restart(c);
     assert_int_equal(http_finish(removal).status, 504);
     etcd_kill();
@@ -46,6 +47,7 @@ TEST_CASE(nodes_fail_and_restart_while_etcd_is_slow_or_down) {
 
     /* Since its restart, a has lost etcd once, and has found it once. */
     assert_in_range(node_logged(a, "etcd"), 2, 3);
+    assert_int_equal(node_logged(a, text("%d: it refuses", etcd.port)), 1);
     assert_int_equal(node_logged(a, ADVICE), 0);
 }
 

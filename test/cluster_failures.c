@@ -10,6 +10,11 @@
 static const struct batch deleted = {"/deleted/", 50, 100};
 static const struct batch missed = {"/missed/", 50, 100};
 
+/* Wait until node a has logged that a peer is down for this reason. */
+static void await_down(const struct node *peer, const char *reason) {
+    WAIT_UNTIL(node_logged(a, text(":%d is down: %s", peer->port, reason)) > 0);
+}
+
 /* ---- One node fails. With four nodes, some requests go to a node that is not
  * a replica of their key, and that has to fetch the value from another node. */
 
@@ -24,7 +29,7 @@ TEST_CASE(killed_node_goes_unnoticed_and_catches_up) {
     node_kill(c);
     await_unreachable(a, 1);
     assert_true(status_has(a, "\"reachable\":false"));
-    WAIT_UNTIL(node_logged(a, address) > mentions);
+    await_down(c, "it refuses connections");
     batch_delete(a, deleted);
     batch_put(b, missed);
     batch_put(d, unread);
@@ -89,7 +94,7 @@ TEST_CASE(frozen_or_starved_node_goes_unnoticed) {
     kill(c->pid, SIGSTOP);
     batch_expect(a, large);
     batch_expect_listed(b, large);
-    await_unreachable(a, 1);
+    await_down(c, "it is silent");
     put(a, key, "new");
     assert_true(http_send(reader, text("GET %s", key), "", NULL, 0));
     kill(c->pid, SIGCONT);
@@ -117,12 +122,32 @@ TEST_CASE(node_with_a_wrong_clock_is_left_out) {
     WAIT_UNTIL(is_unready_with(c, "clock"));
     http_expect(c, "PUT /key", "", "refused", 503);
     assert_int_equal(remove_node(c, "a"), 409);
+    await_down(c, "our clocks differ");
     load_progress();
 
     node_fault(c, "wrong-clock", false);
     cluster_settle();
     expect_read(c, "/key", "value");
     load_finish();
+}
+
+/* A name with an empty label fails without a query to DNS. Like an HTTP proxy,
+ * the standalone node on b's port answers a greeting with 400. */
+TEST_CASE(log_names_an_unknown_hostname_and_a_proxy_once) {
+    cluster_start("ab");
+    c->flags = text("%s -host no..where -listen 127.0.0.1", c->flags);
+    node_spawn(c);
+    WAIT_UNTIL(knows(a, c));
+    cluster_kill("abc");
+    d->flags = "";
+    d->port = b->port;
+    node_start(d);
+
+    node_spawn(a);
+    await_down(c, "its hostname does not resolve");
+    await_down(b, "a proxy");
+    pass_time(20);
+    assert_int_equal(node_logged(a, "is down"), 2);
 }
 
 /* ---- Several nodes fail */
@@ -147,17 +172,22 @@ TEST_CASE(partition_without_two_replicas_waits_for_one_of_them) {
     put(a, unharmed, "value");
     expect_read(b, unharmed, "value");
     WAIT_UNTIL(!is_ready(a));
-    http_expect(a, "GET /_health", "", NULL, 200);
+    pass_time(2);
+    FILE *late_reader = http_start(a, text("GET %s", stranded), "", NULL);
+    FILE *late_listing = http_start(a, "GET /?list", "", NULL);
     for (size_t i = 0; i < COUNT(requests); i++)
         assert_int_equal(http_finish(requests[i]).status, 503);
 
     /* A listing that lacks a partition must not look complete. */
     assert_int_not_equal(http_finish(listing).status, 200);
 
-    /* From now on, such requests do not tie up their clients' connections. */
-    FILE *writer = http_start(a, text("PUT %s", stranded), "", "refused");
-    assert_true(http_has_input(writer, 2 * MOMENT_MS));
-    struct response refusal = http_finish(writer);
+    /* From now on, such requests do not tie up their clients' connections.
+     * The two late ones would otherwise wait for three more seconds. */
+    int64_t given_up_at = now_ms();
+    assert_int_equal(http_finish(late_reader).status, 503);
+    assert_int_not_equal(http_finish(late_listing).status, 200);
+    struct response refusal = http(a, text("PUT %s", stranded), "", "refused");
+    assert_in_range(now_ms() - given_up_at, 0, 2 * MOMENT_MS);
     assert_int_equal(refusal.status, 503);
     assert_null(strstr(refusal.body, "too slow"));
     expect_read(a, unharmed, "value");
