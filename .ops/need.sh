@@ -66,10 +66,12 @@ private_apt_get() {
 }
 
 # publish DIRECTORY TEST...: Move the unpacked files that pass find's tests.
+# Without backups, mv refuses two files of one name, as HAProxy has them.
 publish() {
     directory=$TOOLS/$1
     shift
-    mkdir -p "$directory" && find $WORK/root "$@" -exec mv -t "$directory" {} +
+    mkdir -p "$directory" &&
+        find $WORK/root "$@" -exec mv --backup=numbered -t "$directory" {} +
 }
 
 # fetch PACKAGE...
