@@ -12,7 +12,7 @@ cd "$(dirname "$0")/.." || exit 1
 
 if [ $$ != 1 ]; then
     .ops/need.sh --fetch curl etcd:etcd-server etcdctl:etcd-client jq wrk \
-        caddy ip:iproute2 promtool:prometheus || exit 1
+        haproxy openssl ip:iproute2 promtool:prometheus || exit 1
     isolate="unshare -rnmpf --kill-child --mount-proc"
     if ! error=$($isolate ip link set lo up 2>&1); then
         echo "This user cannot create namespaces ($error). Run the check as root."
@@ -23,9 +23,9 @@ if [ $$ != 1 ]; then
 fi
 trap 'exit 1' INT TERM
 
-# The machines hide /var and /usr/local/bin, so we copy etcd and Caddy too.
+# The machines hide /var and /usr/local/bin, so we copy etcd too.
 mount -t tmpfs none /run && ip link set lo up && mkdir /run/bin '/run/a checkout' &&
-    cp "$(command -v etcd)" "$(command -v etcdctl)" "$(command -v caddy)" /run/bin &&
+    cp "$(command -v etcd)" "$(command -v etcdctl)" /run/bin &&
     cp -r --preserve=timestamps Makefile README.md ./*.[ch] estoraje test bench .ops \
         '/run/a checkout' && cd '/run/a checkout' || exit 1
 
@@ -164,7 +164,7 @@ cat >/run/bin/systemctl <<'END'
 for unit; do state=/var/$unit; done
 setting() { sed -n "s/^$1=//p" /etc/systemd/system/$unit.service 2>/dev/null; }
 supervise() {
-    while IFS= read -r line; do export "$line"; done </etc/default/$unit
+    while IFS= read -r line; do export "$(echo "$line" | tr -d '"')"; done </etc/default/$unit
     command=$(setting ExecStart)
     mkdir -p /var/lib/private/$unit && cd /var || exit
     until sh -c "echo \$\$ >$state.pid; exec ${command:-$unit}"; do
@@ -174,6 +174,7 @@ supervise() {
     done
     rm $state.pid
 }
+[ $1 != reload ] || [ ! -e $state.pid ] || kill -USR2 $(cat $state.pid)
 case $1 in stop | restart)
     touch $state.stop
     [ ! -e $state.pid ] || kill $(cat $state.pid)
@@ -320,24 +321,95 @@ on b "$(code 'touch /var')"
 eventually is_healthy 'a b c'
 run has_keys c new
 
-step "Caddy on d refuses removals however they are spelled, but no keys"
-ip address add 10.0.0.5 dev lo && mkdir /run/d/etc/caddy
-sed 's/node\([1-3]\):/10.0.0.\1:/g; /^:8000/a bind 10.0.0.5' .ops/Caddyfile >/run/d/etc/caddy/Caddyfile
-on d 'echo caddy:x:0: >/etc/group && touch /etc/default/caddy
-    echo ExecStart=caddy run --config /etc/caddy/Caddyfile >/etc/systemd/system/caddy.service
-    systemctl start caddy'
-eventually sh -c 'curl -fI 10.0.0.5:8000/key1 | grep "^Content-Security-Policy: sandbox.$"'
-delete() { curl -so /dev/null -w '%{http_code}' -X DELETE --request-target "$1" 10.0.0.5:8000; }
-for target in /_nodes/delete/.. /%5fnodes%2fdelete/x x:http://x/_nodes/delete/x; do
-    run prints 403 delete $target
+# ---- The door. HAProxy runs on d, but at an address of its own.
+
+door=10.0.0.5:8000
+ip address add 10.0.0.5 dev lo && mkdir /run/d/etc/haproxy
+sed -i "s/bind :8000/bind $door/" .ops/haproxy.cfg
+
+status() { curl --no-progress-meter -o /dev/null -w '%{http_code}\n' "$@"; }
+signal() { kill "-$1" "$(cat "/run/$2/var/estoraje.pid")"; }
+has_lines() { prints "$1" grep -c . "$2"; }
+
+# A node that is back gets requests only once HAProxy has noticed that.
+door_has_all_nodes() {
+    log=/run/d/var/haproxy.log
+    prints "$(grep -c 'is DOWN' $log)" grep -c 'is UP' $log
+}
+
+step "The door refuses scripts, and removals however they are spelled, but no keys"
+on d "echo 'ExecStart=haproxy -W -f /etc/haproxy/haproxy.cfg \$EXTRAOPTS' \
+    >/etc/systemd/system/haproxy.service && touch /etc/default/haproxy"
+on d "$(code 'install -y haproxy')"
+eventually sh -c "curl -fI $door/key1 | grep '^content-security-policy: sandbox.$'"
+delete() { status -X DELETE --request-target "$1" $door; }
+for target in /_nodes/delete/.. /%5fnodes%2fdelete/x "http://$door/_nodes/delete/x"; do
+    run prints 403 delete "$target"
 done
+run prints 400 delete x:http://x/_nodes/delete/x
 for target in /_NODES/delete/x /x/../_nodes/delete/x; do run prints 200 delete $target; done
 
+# Three listings go to three nodes, so one of them waits for b.
+step "A frozen node gets few writes, and a listing waits for it"
+signal STOP b
+for _ in a b c; do curl -s "$door/?list&prefix=key" >>/run/listed & done
+eventually has_lines 400 /run/listed
+status -Z --parallel-immediate --parallel-max 8 -d x "$door/frozen[1-200]" >/run/statuses
+run test "$(grep -c 200 /run/statuses)" -ge 194
+
+# The uploads time out after 7 seconds, and the listing is older than they are.
+step "Faulty clients and a node that dies take no other node out"
+printf 'GET /key1 HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\nmalformed\r\n' >/run/request
+run sh -c "curl -s telnet://$door </run/request | grep 'HTTP/1.1 400'"
+status -Z --parallel-immediate -H 'Content-Length: 9' -d x "$door/stalled[1-12]" >/run/statuses
+run prints 12 grep -c 504 /run/statuses
+run has_lines 400 /run/listed
+signal KILL b
+eventually has_lines 600 /run/listed
+run curl -fsS --fail-early -d x "$door/after[1-200]"
+run sh -c '! grep "node[13] is DOWN" /run/d/var/haproxy.log'
+eventually is_healthy 'a b c'
+eventually door_has_all_nodes
+
+# The writes are chunked, so that the door waits for b until we kill it.
+step "Neither the door nor curl repeats a write when its node dies"
+curl -fsS --fail-early -H 'Transfer-Encoding: chunked' -d x "$door/once?[1-1000000]" 2>/run/error &
+eventually curl -f $door/once
+signal STOP b
+eventually sh -c 'curl -s 10.0.0.1:8000/_nodes_discovery | grep false'
+signal KILL b
+eventually grep 'error: 502' /run/error
+
+# The first partition has a quorum without b and d, but some others have none.
+step "A listing that breaks off looks broken"
+on d 'rm -r /var/lib/private/estoraje'
+set_up d
+eventually is_healthy 'a b c d'
+on 'b d' 'systemctl stop estoraje'
+run prints '200 18' curl -so /dev/null -w '%{http_code} %{exitcode}' "$door/?list"
+for version in --http1.0 --http2-prior-knowledge; do
+    run sh -c "! curl -f $version '$door/?list'"
+done
+on 'b d' 'systemctl start estoraje'
+eventually is_healthy 'a b c d'
+
 step "Locking the door"
-on d "($(code hash-password)) >/run/passwords; $(code 'import lock')"
-eventually curl -k https://10.0.0.5:8000
-cp /run/d/.local/share/caddy/pki/authorities/local/root.crt .
-run prints "$(code 'try()' | sed -n 's/.*# //p')" sh -c "$(tr : = </run/passwords; code 'try()')"
-run prints 401 curl -sk -w '%{http_code}' -H 'Host: other' https://10.0.0.5:8000/key1
+on d "($(code 'userlist users')) >/run/users; $(code 'openssl req')"
+eventually curl -k https://$door
+cp /run/d/etc/haproxy/door.crt .
+passwords=$(awk '$1 == "user" { print $2 "=" $4 }' /run/users)
+run prints "$(code 'try()' | sed -n 's/.*# //p')" sh -c "$passwords; $(code 'try()')"
+
+# curl reads a key, and then waits for the pipe before it sends a write.
+step "A reload leaves a client's connection open for its next request"
+mkfifo /run/pipe
+client="-s --cacert door.crt -u writer:$(eval "$passwords" && echo "${writer-}") https://$door/key1"
+sh -c "curl $client -o /run/read --next $client -T /run/pipe \
+    -w '%{http_code} after %{num_connects} connects'" >/run/written &
+eventually test -e /run/read
+on d "$(code 'systemctl reload haproxy')"
+eventually grep 'Proxy estoraje stopped' /run/d/var/haproxy.log
+echo value >/run/pipe
+eventually grep '200 after 0 connects' /run/written
 
 step "The commands of both documents work"
