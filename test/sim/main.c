@@ -5,18 +5,20 @@
  *
  *   RUNS=n          Do n runs, with the seeds from FIRST on (default: from 1).
  *   DURATION=n      Do as many runs as fit into n seconds.
- *   SEED=n          Do one run, and print all that happens.
+ *   SEED=n          Do one run, and print all that happens. If it fails on a
+ *                   key, print the requests and messages about that key.
  *   FAILURES=n      Stop after n failures (default: 10).
  *   STORY=file      Tell a story instead; see story.c.
  */
 #include "sim.h"
 
+#include <err.h>
 #include <sys/mman.h>
 #include <sys/resource.h>
 #include <sys/wait.h>
 
 struct settings settings;
-struct tuning tuning;
+struct tuning tuning = {.watched_key = NO_KEY};
 long seed;
 bool is_tracing;
 
@@ -98,6 +100,20 @@ static bool run(void) {
     return status == 0;
 }
 
+/* Do the run of `seed` twice: silently, to learn which key fails, and then with
+ * a trace. Return true if it has passed. */
+static bool run_with_trace(void) {
+    int output = dup(STDOUT_FILENO);
+
+    *culprit = (struct culprit){.key = NO_KEY};
+    close(STDOUT_FILENO);
+    run();
+    dup2(output, STDOUT_FILENO);
+    tuning.watched_key = culprit->key;
+    is_tracing = true;
+    return run();
+}
+
 /* AddressSanitizer does not understand fibers, so it can watch only the heap:
  * SIM_CHECKS="-fsanitize=address --param=asan-stack=0 --param=asan-globals=0".
  * This replaces the function in which it would complain about our stacks. */
@@ -131,24 +147,28 @@ static long setting(const char *name, long otherwise) {
     return text != NULL && text[0] != '\0' ? atol(text) : otherwise;
 }
 
+static void *shared_memory(size_t bytes) {
+    return mmap(NULL, bytes, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS,
+                -1, 0);
+}
+
 int main(int argc, char **argv) {
     long duration = setting("DURATION", 0), began_at = time(NULL);
     long runs = setting("RUNS", duration > 0 ? INT32_MAX : 1000);
     long passed = 0, failed = 0;
 
     if (argc != 2)
-        fail("usage: sim SERVER.so");
+        errx(2, "usage: sim SERVER.so");
     setvbuf(stdout, NULL, _IOLBF, 0);
     FOR_EACH_MACHINE(m)
         server_load(m, argv[1]);
-    counters = mmap(NULL, COUNTERS_MAX * sizeof *counters,
-                    PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
+    counters = shared_memory(COUNTERS_MAX * sizeof *counters);
+    culprit = shared_memory(sizeof *culprit);
     if (getenv("STORY") != NULL)
         story_main(getenv("STORY"), setting("HAS_BUG", 0) != 0);
     seed = setting("SEED", 0);
-    is_tracing = seed != 0;
-    if (is_tracing)
-        return !run();
+    if (seed != 0)
+        return !run_with_trace();
 
     for (seed = setting("FIRST", 1); passed + failed < runs; seed++) {
         bool is_late = duration > 0 && time(NULL) >= began_at + duration;
@@ -160,10 +180,14 @@ int main(int argc, char **argv) {
         else
             failed++;
     }
+
+    /* The counts would push the report of a failure off the screen. */
     FILE *sorted = popen("sort -k 2", "w");
-    for (struct counter *c = counters; c->name != NULL; c++)
+    for (struct counter *c = counters; c->name != NULL && failed == 0; c++)
         fprintf(sorted, "%10ld %s\n", c->total, c->name);
     pclose(sorted);
+    if (failed > 0)
+        print_line("To see the faults and messages of a run: make sim SEED=n");
     print_line("%ld passed, %ld failed", passed, failed);
     return failed > 0 || passed == 0;
 }
