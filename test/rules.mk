@@ -76,17 +76,22 @@ SIM := build/sim-$(firstword $(shell echo '$(CC) $(SIM_CHECKS)' | cksum))
 story: $(SIM)/sim ## Type commands to a simulated cluster, or run a story (NAME=write-back)
 	@test/sim/story.sh $< print '$(if $(filter command%,$(origin NAME)),$(NAME),-)'
 stories: $(SIM)/sim
-	@test/sim/story.sh $< $(if $(REWRITE),rewrite,check) test/stories/*.txt
+	@test/sim/story.sh $< $(if $(REWRITE),rewrite,check) \
+	    test/stories/*.txt test/stories/solutions/*.txt
+counterexample: $(SIM)/sim ## Search for a short story in which estoraje.c is wrong
+	@test/sim/story.sh $< search estoraje.c
 sim: $(SIM)/sim $(SIM)/server.so ## Simulate faults (RUNS=..., DURATION=..., SEED=...)
 	@$^
 mutants: $(SIM)/sim
 	@test/sim/mutants.sh $<
+test-counterexample: $(SIM)/sim
+	@test/sim/story.sh $< test
 
 $(SIM)/sim: $(filter-out %/server.c,$(wildcard test/sim/*.[ch]))
 	@$(ANNOUNCE) && $(COMPILE) $(SIM_CHECKS) -rdynamic -o $@ $(filter %.c,$^) -ldl
 $(SIM)/server.so: $(PROGRAM) test/sim/server.[ch] test/sim/build.sh
 	@$(ANNOUNCE) && CC='$(CC)' test/sim/build.sh estoraje.c $(@D) -O2 -g $(SIM_CHECKS)
-.PHONY: story stories sim mutants
+.PHONY: story stories counterexample sim mutants test-counterexample
 
 # ---- Other checks.
 

@@ -9,6 +9,7 @@
  *                   key, print the requests and messages about that key.
  *   FAILURES=n      Stop after n failures (default: 10).
  *   STORY=file      Tell a story instead; see story.c.
+ *   SEARCH=n        Search for a counterexample instead, for n seconds.
  */
 #include "sim.h"
 
@@ -164,6 +165,8 @@ int main(int argc, char **argv) {
         server_load(m, argv[1]);
     counters = shared_memory(COUNTERS_MAX * sizeof *counters);
     culprit = shared_memory(sizeof *culprit);
+    if (getenv("SEARCH") != NULL)
+        story_search(began_at + setting("SEARCH", 0));
     if (getenv("STORY") != NULL)
         story_main(getenv("STORY"), setting("HAS_BUG", 0) != 0);
     seed = setting("SEED", 0);
