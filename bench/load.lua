@@ -6,8 +6,8 @@
 -- slower than the server, so the modes that are measured check only statuses
 -- and the total size. The mode "check" compares every byte.
 --
--- The script exits with 1 after any error. Otherwise, it ends with the figures
--- that bench.sh reads.
+-- The script exits with 1 after any error, or if a server has stopped responding.
+-- Otherwise, it ends with the figures that bench.sh reads.
 
 local function fail(message)
     print(message)
@@ -106,6 +106,58 @@ local MODES = {
     etcd_fill = { once_each, etcd_put },
 }
 
+-- wrk measures a request when its response arrives, so it never notices one that
+-- a frozen server leaves unanswered. But its connections are still open when it
+-- calls done(), and we can examine them with Linux's system calls.
+local ffi = require("ffi")
+ffi.cdef([[
+    struct tcp_info { char unused[52]; uint32_t silent_ms; }; // tcpi_last_data_recv
+    struct pollfd { int fd; short events, revents; };
+    int getsockopt(int fd, int level, int name, void *value, uint32_t *size);
+    int shutdown(int fd, int how);
+    int poll(struct pollfd *fds, unsigned long count, int timeout_ms);
+    ssize_t read(int fd, void *data, size_t size);
+]])
+local IPPROTO_TCP, TCP_INFO, SHUT_WR, POLLIN = 6, 11, 1, 1
+
+-- Return a table that has, for each connection, the time since it last got data.
+local function list_silences()
+    local silences = {}
+
+    for name in io.popen("ls /proc/$PPID/fd"):lines() do
+        local fd, info = tonumber(name), ffi.new("struct tcp_info")
+        local size = ffi.new("uint32_t[1]", ffi.sizeof(info))
+        local is_tcp = ffi.C.getsockopt(fd, IPPROTO_TCP, TCP_INFO, info, size) == 0
+        if is_tcp then silences[fd] = info.silent_ms end
+    end
+    return silences
+end
+
+-- Read until the server closes the connection, and return true. Return false if
+-- the server is silent for timeout_ms instead.
+local function read_to_end(fd, timeout_ms)
+    local input, data = ffi.new("struct pollfd", fd, POLLIN), ffi.new("char[65536]")
+
+    while ffi.C.poll(input, 1, timeout_ms) == 1 do
+        if ffi.C.read(fd, data, ffi.sizeof(data)) <= 0 then return true end
+    end
+    return false
+end
+
+-- Close our half of each connection. A server that works then finishes its
+-- response, and closes its half. Fail if a silence reaches limit_ms before that.
+local function check_connections(limit_ms)
+    local silences = list_silences()
+
+    for fd in pairs(silences) do ffi.C.shutdown(fd, SHUT_WR) end
+    for fd, silent_ms in pairs(silences) do
+        if silent_ms >= limit_ms or not read_to_end(fd, limit_ms - silent_ms) then
+            fail(("a server has not responded for %.1f s, so the figures are invalid")
+                :format(math.max(silent_ms, limit_ms) / 1000))
+        end
+    end
+end
+
 -- wrk calls setup() and done() in one Lua state, and init() in each thread's.
 local threads = {}
 
@@ -135,6 +187,10 @@ function done(summary, latency)
     if mode[1] == once_each then fail("not all keys were written in time") end
     if requests == 0 then fail("no response came") end
     if mode.reads_values and not has_values then fail("values are missing") end
+
+    -- Large values may take long anyway, so the limit grows with the latency.
+    check_connections(3000 + latency.max / 1000)
+
     print("requests: " .. requests)
     print("rate: " .. requests / summary.duration * 1e6)
     print("median in ms: " .. latency:percentile(50) / 1000)

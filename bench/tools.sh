@@ -37,7 +37,7 @@ launch() {
 finish() {
     pid=$(pid "$1")
     [ $# = 1 ] || kill -s "$2" "$pid" 2>/dev/null || true
-    wait "$pid" || fail "$1 failed: $(tail -n 3 "$dir/$1.out")"
+    wait "$pid" || fail "$1 failed: $(tail -n 1 "$dir/$1.out")"
     rm "$dir/$1.pid"
 }
 
