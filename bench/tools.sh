@@ -170,12 +170,12 @@ cpu_ticks() {
     done | awk '{ ticks += $14 + $15 } END { print ticks }'
 }
 
-# measure ROW MODE CONNECTIONS [SECONDS]: Run wrk once, and record the rate.
+# measure ROW MODE CONNECTIONS [SECONDS [THREADS]]: Run wrk once, and record the rate.
 # A thread of wrk talks to only one server, and all threads have equally many
 # connections. Six threads therefore load one, three or six servers evenly.
 measure() {
     ticks_before=$(cpu_ticks)
-    run_wrk "$2" "$3" "${4:-$DURATION}" $(($3 == 1 ? 1 : 6))
+    run_wrk "$2" "$3" "${4:-$DURATION}" "${5:-$(($3 == 1 ? 1 : 6))}"
     ticks=$(($(cpu_ticks) - ticks_before))
     record "$1" "$(figure rate)"
 }
