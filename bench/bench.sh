@@ -8,7 +8,8 @@
 #   ESTORAJE  the executable to measure
 #   ROUNDS    how often each figure is measured; 3
 #   DURATION  the seconds per run; 2. The sustained run takes 15 times as long
-#   PORT      the servers use the twelve ports after this one; 21000
+#   SLOWER    how many times slower the case "scaling" makes each node; 30
+#   PORT      the servers use the 30 ports after this one; 21000
 #   DIR       where the servers keep their data. The default is build/, because
 #             /tmp may be in memory, where a sync is free.
 set -eu
@@ -16,7 +17,7 @@ export LC_ALL=C
 cd "$(dirname "$0")/.."
 
 : "${CASES:=requests pause sustained}" "${ESTORAJE:=./estoraje}" "${ROUNDS:=3}"
-: "${DURATION:=2}" "${PORT:=21000}" "${DIR:=build}"
+: "${DURATION:=2}" "${SLOWER:=30}" "${PORT:=21000}" "${DIR:=build}"
 TIMEOUT=600 # We give up on a step after so many seconds.
 KIB=1024
 MIB=1048576
@@ -37,6 +38,9 @@ record() {
     printf '    %s: %g\n' "$1" "$2" >&2
     echo "$1|$column|$2" >>"$dir/results"
 }
+
+# recorded ROW COLUMN: Print the latest such figure.
+recorded() { grep -F "$1|$2|" "$dir/results" | tail -n 1 | cut -d '|' -f 3; }
 
 # distinct FIELD: Print a field's values in the order of their first use.
 distinct() { cut -d '|' -f "$1" "$dir/results" | awk '!seen[$0]++'; }
@@ -159,11 +163,11 @@ case_pause() {
 
         begin 'etcd, 3 members'
         start_etcd 3
-        for leader in 7 8 9; do
+        for leader in 25 26 27; do
             ! http "$(url $leader)/metrics" | grep -qx 'etcd_server_is_leader 1' ||
                 break
         done
-        measure_pause "$fault" "$leader" "$(url $((leader == 7 ? 8 : 7)))/v3/kv/put"
+        measure_pause "$fault" "$leader" "$(url $((leader == 25 ? 26 : 25)))/v3/kv/put"
     done
 }
 
@@ -294,6 +298,70 @@ case_join() {
     timed start_nodes 3 3
     record "MB/s of a join, on a disk of ${DISK_RATE:-60} MB/s" \
         "$(calculate "$keys * $MIB / 1e6 / $seconds")"
+}
+
+# ---- An emulation of separate machines, which also runs only if CASES names it.
+
+start_slowed() { start_estoraje "$1" second "LD_PRELOAD=build/dilate.so SLOWER=$SLOWER"; }
+
+# measure_slowed ROW MODE CLIENTS_PER_NODE
+# Nodes that wait for a core do not behave like separate machines, so we fail
+# instead of reporting such a run.
+measure_slowed() {
+    # Many clients wait longer for each response, so they need a longer run.
+    run_seconds=$(($3 > 8 ? DURATION + 1 : DURATION))
+    busy_before=$(machine_ticks)
+    timed measure "$1" "$2" $(($3 * nodes)) "$run_seconds" "$nodes"
+    busy_seconds=$(calculate "($(machine_ticks) - $busy_before) / $(getconf CLK_TCK)")
+    busy_percent=$(calculate "100 * $busy_seconds / $seconds / $(nproc)")
+    [ "${busy_percent%.*}" -lt 80 ] || fail "the cores were ${busy_percent%.*}% busy, \
+so the emulation is invalid; stop other programs, or raise SLOWER from $SLOWER"
+    record 'Cores busy, in %' "$busy_percent"
+}
+
+# A single node can have a core to itself even at full speed. So an ordinary run
+# shows what the emulation should predict for that node.
+check_emulation() {
+    begin '1 node'
+    start_estoraje 1 second
+    fill 1000 $KIB
+    for mode in read write; do
+        measure "Ordinary ${mode}s/s, 64 clients" $mode 64 "$DURATION" 1
+    done
+    start_slowed 1
+    fill 1000 $KIB
+    for mode in read write; do
+        measure_slowed "Slowed ${mode}s/s, 64 clients per node" $mode 64
+        ordinary=$(recorded "Ordinary ${mode}s/s, 64 clients" '1 node')
+        ratio=$(calculate "$(figure rate) * $SLOWER / $ordinary")
+        record "Slowed ${mode}s × $SLOWER ÷ ordinary ${mode}s" "$ratio"
+        awk "BEGIN { exit !($ratio > 0.5 && $ratio < 2) }" ||
+            fail "the emulation predicts $ratio times the real rate, so it is invalid"
+    done
+}
+
+# measure_scaling MODE CLIENTS_PER_NODE
+measure_scaling() {
+    row="Slowed $1s/s, $2 clients per node"
+    measure_slowed "$row" "$1" "$2"
+    record "Gain in $1s over 3 nodes, $2 clients per node" \
+        "$(calculate "$(figure rate) / $(recorded "$row" '3 nodes')")"
+}
+
+case_scaling() {
+    MAKEFLAGS='' make -s build/dilate.so
+    # shellcheck disable=SC3045 # Every sh on Linux has this option.
+    ulimit -n 4096 # wrk needs 1,536 connections, and the usual limit is 1,024.
+    check_emulation
+    for size in 3 6 12 24; do
+        begin "$size nodes"
+        start_slowed $size
+        fill 1000 $KIB
+        for clients in 64 8; do
+            measure_scaling read $clients
+            measure_scaling write $clients
+        done
+    done
 }
 
 # ---- Check the settings, and run the rounds.

@@ -76,8 +76,8 @@ clean_up() {
 check_ports() {
     taken=$(grep -hPos ':\K\w{4}(?= \S+ 0A )' /proc/net/tcp*) || true
     for hex in $taken; do
-        if [ $((0x$hex > PORT && 0x$hex <= PORT + 12)) = 1 ]; then
-            fail "port $((0x$hex)) is in use; set PORT to move our twelve ports"
+        if [ $((0x$hex > PORT && 0x$hex <= PORT + 30)) = 1 ]; then
+            fail "port $((0x$hex)) is in use; set PORT to move our 30 ports"
         fi
     done
 }
@@ -93,10 +93,10 @@ await_servers() {
 
 is_healthy() { http "$1/health"; }
 
-# start_etcd MEMBERS: They are the servers from 7 on, and use three ports more
+# start_etcd MEMBERS: They are the servers from 25 on, and use three ports more
 # for each other. etcd would obey the user's ETCD_* variables, so it gets none.
 start_etcd() {
-    members=$(seq 7 $((6 + $1)))
+    members=$(seq 25 $((24 + $1)))
     peers=$(for n in $members; do echo "$n=$(url $((n + 3)))"; done | paste -s -d ,)
     for n in $members; do
         launch "server$n" env -i PATH="$PATH" ETCD_UNSUPPORTED_ARCH=arm64 etcd \
@@ -106,7 +106,7 @@ start_etcd() {
             --listen-peer-urls "$(url $((n + 3)))" \
             --initial-advertise-peer-urls "$(url $((n + 3)))"
     done
-    await_servers 7 $((6 + $1)) is_healthy
+    await_servers 25 $((24 + $1)) is_healthy
 }
 
 # A node is settled when it serves all keys, and says that all $nodes have joined.
@@ -119,17 +119,18 @@ is_settled() {
 start_nodes() {
     nodes=$2
     for n in $(seq "$1" "$2"); do
-        # shellcheck disable=SC2086 # $flags is a list.
-        launch "server$n" "$ESTORAJE" -name "node$n" -dataPath "$dir/server$n" \
-            -port $((PORT + n)) $flags
+        # shellcheck disable=SC2086 # $variables and $flags are lists.
+        launch "server$n" env $variables "$ESTORAJE" -name "node$n" \
+            -dataPath "$dir/server$n" -port $((PORT + n)) $flags
     done
     await_servers 1 "$2" is_settled
 }
 
-# start_estoraje NODES [SYNC]: A single node is standalone.
+# start_estoraje NODES [SYNC [VARIABLES]]: A single node is standalone.
 start_estoraje() {
     stop_all
     flags="-sync ${2:-always}"
+    variables=${3-}
     if [ "$1" -gt 1 ]; then
         start_etcd 1
         flags="$flags -etcd $urls"
@@ -169,6 +170,10 @@ cpu_ticks() {
         cat "/proc/$(cat "$file")/stat"
     done | awk '{ ticks += $14 + $15 } END { print ticks }'
 }
+
+# Print the time for which the machine's cores have been neither idle nor waiting
+# for a disk.
+machine_ticks() { awk '/^cpu / { print $2 + $3 + $4 + $7 + $8 + $9 }' /proc/stat; }
 
 # measure ROW MODE CONNECTIONS [SECONDS [THREADS]]: Run wrk once, and record the rate.
 # A thread of wrk talks to only one server, and all threads have equally many
