@@ -172,18 +172,45 @@ static bool goes_wrong(const struct story *story) {
     return WIFEXITED(status) && WEXITSTATUS(status) == CHECK_FAILED;
 }
 
-/* Leave out commands for as long as the story still goes wrong. */
-static void shrink(struct story *story) {
-    for (int old_count = 0; story->count != old_count;) {
-        old_count = story->count;
-        for (int i = story->count - 1; i >= 0; i--) {
-            struct story shorter = *story;
+enum change { LEAVE_OUT, AWAIT_RESPONSE, SEND_TO_A, SEND_TO_B, CHANGES };
 
-            shorter.count--;
-            memmove(shorter.commands[i], shorter.commands[i + 1],
-                    (size_t)(shorter.count - i) * COMMAND_BYTES);
-            if (goes_wrong(&shorter))
-                *story = shorter;
+/* Make a command simpler. Return false if the change does not apply to it. */
+static bool simplify(struct story *story, int index, enum change change) {
+    char *command = story->commands[index];
+    char *ampersand = strstr(command, " &"), *at = strstr(command, " at ");
+    char name = change == SEND_TO_A ? 'a' : 'b';
+
+    switch (change) {
+    case LEAVE_OUT:
+        story->count--;
+        memmove(command, story->commands[index + 1],
+                (size_t)(story->count - index) * COMMAND_BYTES);
+        return true;
+    case AWAIT_RESPONSE:
+        if (ampersand != NULL)
+            *ampersand = '\0';
+        return ampersand != NULL;
+    default:
+        if (at == NULL || at[strlen(" at ")] <= name)
+            return false;
+        at[strlen(" at ")] = name;
+        return true;
+    }
+}
+
+/* Make a story simpler for as long as it still goes wrong. */
+static void shrink(struct story *story) {
+    for (bool has_changed = true; has_changed;) {
+        has_changed = false;
+        for (enum change change = 0; change < CHANGES; change++) {
+            for (int i = story->count - 1; i >= 0; i--) {
+                struct story simpler = *story;
+
+                if (simplify(&simpler, i, change) && goes_wrong(&simpler)) {
+                    *story = simpler;
+                    has_changed = true;
+                }
+            }
         }
     }
 }
