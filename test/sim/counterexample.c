@@ -35,8 +35,8 @@ struct story {
  * writes that a replica misses, and reads that hear from a chosen quorum. */
 static const char *const requests[] = {
     "{get x at B;|}{put x=#|put x=#|put x=#|delete x} at {A|B|B};",
-    "{put x=#|put x=#|put x=#|get x} at A &;{||wait {1|2|3|5|8}ms;}"
-    "{cut A from {B|O}|delay A to {B|O|O} by {10ms|1s|3s|3s}};wait 20ms;",
+    ("{put x=#|put x=#|put x=#|get x} at A &;{||wait {1|2|3|5|8}ms;}"
+     "{cut A from {B|O}|delay A to {B|O|O} by {10ms|1s|3s|3s}};wait 20ms;"),
     "cut C from {A|A B};put x=# at A;",
     "{|heal;|heal;wait 1s;}{|cut B from {A|C};}get x at {A|B|B};",
     "get x at {A|B|C};{|get x at {A|B|C};}",
