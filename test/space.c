@@ -94,15 +94,17 @@ TEST_CASE(steady_overwrites_do_not_fill_the_disk) {
 /* XFS sets space aside behind a file that grows, and counts that as used. This
  * disk has 336 MiB, of which 314 are free. The first round fills all but the
  * reserve and three average logs. The second fills half of the disk, and then
- * overwrites more than would fit without compaction. */
+ * overwrites more than would fit without compaction. In the third, no write
+ * waits for a sync. */
 TEST_CASE(xfs_is_not_full_before_its_reserve) {
-    const int keys[] = {440, 336}, writes[] = {440, 550};
+    const int keys[] = {440, 336, 440}, writes[] = {440, 550, 440};
     char *value = repeated('v', MIB / 2);
 
     for (size_t i = 0; i < COUNT(keys); i++) {
         struct node *node = node_new(text("node%zu", i));
 
         disk_create_xfs(node, 400);
+        node->flags = i == 2 ? "-sync second" : "";
         node_start(node);
         for (int j = 0; j < writes[i]; j++)
             put(node, text("/%d", j % keys[i]), value);
