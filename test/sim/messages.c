@@ -17,10 +17,11 @@ bool draws_messages, needs_heading;
 
 static struct letter *letters; /* All that have been sent, the newest first. */
 
-/* Return a version as its record, such as "x=1", or "-x" for a tombstone. */
-const char *record_text(struct stamp version) {
-    for (const struct letter *l = letters; l != NULL; l = l->next)
-        if (l->record[0] != '\0' && is_same(l->version, version))
+/* Return a message's record. A HAVE gets that of the last message before it
+ * which had a record with its version. */
+static const char *record_text(const struct letter *letter) {
+    for (const struct letter *l = letter; l != NULL; l = l->next)
+        if (l->record[0] != '\0' && is_same(l->version, letter->version))
             return l->record;
     return "none";
 }
@@ -30,8 +31,7 @@ static char *letter_print(char *text, const struct letter *l) {
     const char *subject = key_names[l->key];
 
     if (!is(l->verb, "QUERY") && !is(l->verb, "FETCH"))
-        subject = tuning.is_story ? record_text(l->version)
-                                  : version_text(l->version);
+        subject = tuning.is_story ? record_text(l) : version_text(l->version);
     sprintf(text, "%s %s", l->verb, subject);
     return text;
 }
