@@ -75,14 +75,14 @@ SIM := build/sim-$(firstword $(shell echo '$(CC) $(SIM_CHECKS)' | cksum))
 
 story: $(SIM)/sim ## Type commands to a simulated cluster, or run a story (NAME=write-back)
 	@test/sim/story.sh $< print '$(if $(filter command%,$(origin NAME)),$(NAME),-)'
-stories: $(SIM)/sim
+stories: $(SIM)/sim ## Check the output of all stories
 	@test/sim/story.sh $< $(if $(REWRITE),rewrite,check) \
 	    test/stories/*.txt test/stories/solutions/*.txt
 counterexample: $(SIM)/sim ## Search for a short story in which estoraje.c is wrong
 	@test/sim/story.sh $< search estoraje.c
 sim: $(SIM)/sim $(SIM)/server.so ## Simulate faults (RUNS=..., DURATION=..., SEED=...)
 	@$^
-mutants: $(SIM)/sim
+mutants: $(SIM)/sim ## Check that the simulation catches each planted bug
 	@test/sim/mutants.sh $<
 test-counterexample: $(SIM)/sim
 	@test/sim/story.sh $< test
@@ -97,6 +97,7 @@ $(SIM)/server.so: $(PROGRAM) test/sim/server.[ch] test/sim/build.sh
 
 test-readme: estoraje
 	@test/readme.sh
+check: ## Check the warnings and the formatting
 check check-portable:
 	@FLAGS='$(ALWAYS)' test/check.sh $@
 .PHONY: test-readme check check-portable
@@ -107,7 +108,7 @@ FUZZ_SECONDS ?= 10
 FUZZ_CC = clang $(ALWAYS) -g $(SANITIZE)
 
 # Older sanitizers crash under address space randomization.
-fuzz: fuzz-http fuzz-peer fuzz-log fuzz-view fuzz-etcd
+fuzz: fuzz-http fuzz-peer fuzz-log fuzz-view fuzz-etcd ## Fuzz the parsers (FUZZ_SECONDS=...)
 fuzz-%: build/fuzzer
 	@mkdir -p build/$@ && TARGET=$* $$(setarch -R echo setarch -R 2>/dev/null) $< \
 	    -max_total_time=$(FUZZ_SECONDS) -timeout=30 -max_len=1024 -len_control=0 \
