@@ -1,6 +1,5 @@
 /*
- * counterexample.c - Find a story that ends with a wrong response, and shrink
- * it.
+ * counterexample.c - Find a short story that ends with a wrong response.
  *
  * We invent random stories, and run each in a child process. All begin with the
  * same command, so we run that one only once, before we fork. story.sh starts
@@ -67,8 +66,8 @@ static int roll(int limit) {
 }
 
 /* Print the text that begins at `at`, with its choices made. It ends before a
- * "|" or a "}". Return that place. */
-static const char *expand(FILE *out, const char *at) {
+ * "|" or a "}". */
+static void expand(FILE *out, const char *at) {
     for (; strchr("|}", *at) == NULL; at++) {
         const char *choices[8];
         long start = ftell(out);
@@ -99,7 +98,6 @@ static const char *expand(FILE *out, const char *at) {
         default: fputc(*at, out);
         }
     }
-    return at;
 }
 
 static void invent(struct story *story) {
