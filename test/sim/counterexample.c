@@ -229,15 +229,19 @@ static void print_command(const char *command) {
 /* This fiber searches until the time `*deadline`. It prints the commands of a
  * counterexample and exits with CHECK_FAILED, or else exits with 0. */
 void *counterexample_search(void *deadline) {
-    struct story best, other;
+    struct story best = {{"put x=# at a", "get x at b"}, 2}, other;
 
     tuning.watched_key = NO_KEY; /* Nobody looks at the messages. */
     print_command(OPENING);
     story_run_command(OPENING);
     signal(SIGVTALRM, SIG_IGN); /* From now on, time passes only in children. */
 
-    for (long count = 1; !find(&best); count++) {
-        if (time(NULL) >= *(time_t *)deadline) {
+    /* Faults excuse any error, so a server that does nothing right would pass
+     * the random stories. We first try a plain write and a read. */
+    bool has_found = goes_wrong(&best);
+    for (long count = 1; !has_found; count++) {
+        has_found = find(&best);
+        if (!has_found && time(NULL) >= *(time_t *)deadline) {
             fprintf(stderr, "None of %ld stories went wrong.\n", count);
             exit(0);
         }
