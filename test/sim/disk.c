@@ -4,6 +4,9 @@
  * Each file, and the directory itself, exists twice: in the cache, and on the
  * disk. A sync copies the first to the second. After a power cut, every page
  * and every name comes from one or the other, by chance.
+ *
+ * A sync can also fail as it does on Linux. The pages that it has not written
+ * stay in the cache for a while, but later syncs skip them.
  */
 #include "sim.h"
 
@@ -20,6 +23,8 @@ struct contents {
 
 struct file {
     struct contents cached, durable;
+    struct contents skipped; /* A byte for each page: 1 if syncs skip it. */
+    bool may_be_torn;        /* No process has cut it since a fault. */
 };
 
 /* A name keeps its entry for ever. If it does not exist, it has no file. */
@@ -28,7 +33,11 @@ struct directory {
         char name[16];
         struct file *cached, *durable;
     } entries[24];
+    struct stored stored[KEYS];
+    struct directory *next;
 };
+
+static struct directory *directories; /* Also those of disks that are gone. */
 
 #define FOR_EACH_ENTRY(e, disk) \
     for (struct entry *e = (disk)->files->entries; e->name[0] != '\0'; e++)
@@ -68,18 +77,98 @@ static struct file *file_new(const struct contents *contents) {
 }
 
 struct disk disk_new(void) {
-    return (struct disk){.files = calloc(1, sizeof(struct directory))};
+    struct directory *files = calloc(1, sizeof *files);
+
+    files->next = directories;
+    directories = files;
+    return (struct disk){.files = files};
 }
 
-/* Tell the clients about the records in a log, from an offset on. A log may be
- * damaged, so we just look for the dash, which only a version has. */
+/* ---- What the checks know about the records. */
+
+/* Take note of the records in a log, from an offset on. A log may be damaged,
+ * so we just look for the dash, which only a version has. */
 static void report_records(struct machine *m, const struct contents *log,
                            size_t offset) {
     const char *at = log->bytes + offset, *end = log->bytes + log->size;
 
-    for (; at < end && (at = memchr(at, '-', (size_t)(end - at))) != NULL; at++)
-        if (at + DASH_TO_KEY < end)
-            clients_on_durable(m, at + DASH_TO_KEY, at - VERSION_TO_DASH);
+    for (; at < end && (at = memchr(at, '-', (size_t)(end - at))) != NULL;
+         at++) {
+        const char *version = at - VERSION_TO_DASH;
+        int key = at + DASH_TO_KEY < end ? key_number(at[DASH_TO_KEY]) : NO_KEY;
+
+        if (key < 0 || key >= KEYS)
+            continue;
+        clients_on_durable(m, key, version);
+
+        struct stored *stored = &m->disk.files->stored[key];
+        if (memcmp(version, stored->version, VERSION_BYTES) > 0) {
+            memcpy(stored->version, version, VERSION_BYTES);
+            stored->synced_at = now;
+        }
+    }
+}
+
+/* A node has replaced a log, and so has dropped what the new file lacks. */
+static void report_new_log(struct machine *m, const struct entry *log) {
+    for (int key = 0; key < KEYS; key++)
+        if (partition_of_key(key) == atoi(log->name))
+            m->disk.files->stored[key] = (struct stored){0};
+    report_records(m, &log->cached->durable, HEADER_BYTES);
+}
+
+/* Return what the directory with this id has of a key. That includes what a
+ * fault has destroyed, since the node cannot vote until the view says so. */
+const struct stored *disk_find(unsigned long long id, int key) {
+    for (struct directory *d = directories; d != NULL; d = d->next) {
+        struct file *file =
+            entry_named(&(struct disk){.files = d}, "id")->cached;
+
+        if (file != NULL && strtoull(file->cached.bytes, NULL, 16) == id)
+            return &d->stored[key];
+    }
+    fail("the view has the id %llx, but no directory has", id);
+}
+
+/* ---- Pages that a sync has failed to write. */
+
+static bool is_skipped(const struct file *file, size_t offset) {
+    size_t page = offset / PAGE_BYTES;
+
+    return page < file->skipped.size && file->skipped.bytes[page] != 0;
+}
+
+/* Let syncs write the pages between two offsets again. */
+static void file_dirty(struct file *file, size_t start, size_t end) {
+    for (size_t at = start; at < MIN(end, file->skipped.size * PAGE_BYTES);
+         at++)
+        file->skipped.bytes[at / PAGE_BYTES] = 0;
+}
+
+/* Write a file to the disk. If that fails, some pages are skipped for good. */
+static void file_sync(struct file *file, bool fails) {
+    size_t size = file->cached.size;
+
+    contents_resize(&file->durable, size);
+    if (fails) {
+        contents_resize(&file->skipped, size / PAGE_BYTES + 1);
+        file->may_be_torn = true;
+    }
+    for (size_t at = 0; at < size; at += PAGE_BYTES) {
+        if (fails && !one_in(3))
+            file->skipped.bytes[at / PAGE_BYTES] = 1;
+        if (!is_skipped(file, at))
+            memcpy(file->durable.bytes + at, file->cached.bytes + at,
+                   MIN(PAGE_BYTES, size - at));
+    }
+}
+
+/* Drop the skipped pages from the cache, so that reads see the disk. */
+static void file_evict(struct file *file) {
+    for (size_t at = 0; at < MIN(file->cached.size, file->durable.size); at++)
+        if (is_skipped(file, at))
+            file->cached.bytes[at] = file->durable.bytes[at];
+    contents_resize(&file->skipped, 0);
 }
 
 /* ---- System calls. */
@@ -93,8 +182,10 @@ int sim_open(const char *name, int flags) {
         return fail_with(ENOENT);
     if (e->cached == NULL)
         e->cached = file_new(&(struct contents){0});
-    if (flags & O_TRUNC)
+    if (flags & O_TRUNC) {
         contents_resize(&e->cached->cached, 0);
+        e->cached->may_be_torn = false;
+    }
     return descriptor_open(e->cached, NULL);
 }
 
@@ -125,9 +216,12 @@ int sim_rename(const char *from, const char *to) {
 }
 
 ssize_t sim_pread(int fd, void *data, size_t len, off_t offset) {
-    const struct contents *c = &descriptor_get(fd)->file->cached;
+    struct file *file = descriptor_get(fd)->file;
+    const struct contents *c = &file->cached;
     size_t start = MIN((size_t)offset, c->size);
 
+    if (file->skipped.size > 0 && one_in(10))
+        file_evict(file);
     len = MIN(len, c->size - start);
     memcpy(data, c->bytes + start, len);
     return (ssize_t)len;
@@ -150,7 +244,8 @@ ssize_t sim_pwrite(int fd, const void *data, size_t len, off_t offset) {
     if (end > c->size)
         contents_resize(c, end);
     memcpy(c->bytes + start, data, end - start);
-    if (!settings.syncs_always && start >= HEADER_BYTES)
+    file_dirty(descriptor_get(fd)->file, start, end);
+    if (!settings.syncs_always && start >= HEADER_BYTES && end == start + len)
         report_records(this_machine, c, start);
     return (ssize_t)(end - start);
 }
@@ -162,6 +257,7 @@ int sim_ftruncate(int fd, off_t size) {
     count_if(has_more && c->bytes[size] != '\0', "torn writes cut off");
     count_if(has_more && c->bytes[size] == '\0', "padding cut off");
     contents_resize(c, (size_t)size);
+    descriptor_get(fd)->file->may_be_torn = false;
     return 0;
 }
 
@@ -171,7 +267,7 @@ void disk_sync_names(struct machine *m) {
         bool is_new = e->cached != NULL && e->cached != e->durable;
 
         if (is_new && strstr(e->name, ".log") != NULL)
-            report_records(m, &e->cached->durable, HEADER_BYTES);
+            report_new_log(m, e);
         e->durable = e->cached;
     }
 }
@@ -190,12 +286,18 @@ int sim_fsync(int fd) {
         ready_at = MAX(ready_at, disk->copy_hung_until);
     sleep_for(ready_at - now + random_time(settings.sync_delay / 2));
 
+    bool fails = now < disk->failing_until && one_in(3);
+    count_if(fails, "syncs that failed");
+    if (file != NULL)
+        file_sync(file, fails);
+    if (fails)
+        return fail_with(EIO);
     if (file == NULL)
         disk_sync_names(this_machine);
-    else
-        contents_copy(&file->durable, &file->cached);
+
+    bool is_sound = file != NULL && !file->may_be_torn;
     FOR_EACH_ENTRY(e, disk)
-        if (file != NULL && e->durable == file && strstr(e->name, ".log"))
+        if (is_sound && e->durable == file && strstr(e->name, ".log"))
             report_records(this_machine, &file->durable, HEADER_BYTES);
     sleep_for(random_time(settings.sync_delay / 2));
     return 0;
@@ -222,10 +324,11 @@ static struct file *file_after_power_cut(const struct file *old) {
     contents_resize(&file->cached, (size_t)PICK(low, between, high));
     size_t end = MIN(file->cached.size, old->cached.size);
     for (size_t at = 0; at < end; at += PAGE_BYTES)
-        if (random_below(100) < landing_percent)
+        if (random_below(100) < landing_percent && !is_skipped(old, at))
             memcpy(file->cached.bytes + at, old->cached.bytes + at,
                    MIN(PAGE_BYTES, end - at));
     contents_copy(&file->durable, &file->cached);
+    file->may_be_torn = true;
     return file;
 }
 

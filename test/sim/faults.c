@@ -85,6 +85,10 @@ static void clog_link(struct fault f) {
     network_clog(f.m, f.other, f.until);
 }
 
+static void flip_bits(struct fault f) {
+    f.m->garbles_until = f.until;
+}
+
 static void reset(struct fault f) {
     network_reset(f.m);
 }
@@ -129,6 +133,12 @@ static void leap(struct fault f) {
 
 static void hang_disk(struct fault f) {
     f.m->disk.hung_until = f.until;
+}
+
+/* With `-sync second`, this could undo writes, just like a power cut. */
+static void fail_syncs(struct fault f) {
+    if (settings.syncs_always)
+        f.m->disk.failing_until = f.until;
 }
 
 /* Most slow compactions outlast the other faults; see direct(). */
@@ -284,6 +294,7 @@ static const struct kind {
     KIND(replace_node, false),  KIND(add_node, false),
     KIND(remove_node, false),   KIND(detour, true),
     KIND(fail_to_mount, false), KIND(copy_config, false),
+    KIND(flip_bits, false),     KIND(fail_syncs, false),
 };
 
 static struct fiber *injector; /* Set while it waits for the next fault. */
@@ -338,6 +349,7 @@ static const char *const mixes[] = {
     "replace_node remove_node freeze",
     "cut_all_power hang_disk delay",
     "reset delay cut_one_way freeze",
+    "fail_syncs cut_power",
 };
 
 /* Inject faults until their time is over. Then end those that have no end. */

@@ -19,6 +19,14 @@ const char *version_text(struct stamp version) {
     return text;
 }
 
+/* Return the version in an ETag, which may be empty. */
+struct stamp version_parse(const char *etag) {
+    unsigned long long time = 0, nonce = 0;
+
+    sscanf(etag, "%llx-%llx", &time, &nonce);
+    return (struct stamp){time, nonce};
+}
+
 static void print_request(const struct operation *op) {
     printf("  #%-4d %-6s at %c  from %7.4f", op->id, method_names[op->method],
            op->node, seconds(op->began_at));
@@ -28,11 +36,8 @@ static void print_request(const struct operation *op) {
         printf(" to %7.4f  %d", seconds(op->ended_at), op->status);
     if (op->found != NULL)
         printf(", the value of #%d", op->found->id);
-    if (op->etag[0] != '\0') {
-        struct stamp version = {strtoull(op->etag, NULL, 16),
-                                strtoull(strchr(op->etag, '-') + 1, NULL, 16)};
-        printf(", %s", version_text(version));
-    }
+    if (op->etag[0] != '\0')
+        printf(", %s", version_text(version_parse(op->etag)));
     print_line("%s", op->ttl > 0 ? ", with a TTL" : "");
 }
 

@@ -1,0 +1,125 @@
+/*
+ * invariants.c - Check the two steps in the proof of the rule "handover".
+ *
+ * A client sees a bad handover only if a read asks just the wrong nodes before
+ * repair has mended it. So we look at the disks instead, whenever etcd gets a
+ * view or a client learns of a write. A story does without these checks,
+ * because it should go on until a client sees the fault.
+ */
+#include "sim.h"
+
+/* Here, a node is an index into the arrays of `etcd_view`. */
+#define FOR_EACH_REPLICA(node, ring)                          \
+    for (int node = 0; etcd_view.names[node] != '\0'; node++) \
+        if (((ring) >> etcd_view.slots[node] & 1) != 0)
+
+static int64_t epoch_began_at;
+
+static bool is_majority(int count, unsigned ring) {
+    return 2 * count > __builtin_popcount(ring);
+}
+
+/* Return true if a node's disk has this version of a key, or a newer one. */
+static bool is_holder(int node, int key, const char *version) {
+    return strcmp(disk_find(etcd_view.ids[node], key)->version, version) >= 0;
+}
+
+static bool has_vote(int node, int key) {
+    return (etcd_view.lost[node] >> partition_of_key(key) & 1) == 0;
+}
+
+/* ---- Each write that is done is safe in the old ring. */
+
+/* Return true if a tombstone may have replaced a PUT, and been forgotten. */
+static bool may_be_forgotten(const struct operation *put) {
+    if (highest_clock < FIRST_CLOCK + 4 * MINUTE)
+        return false;
+    for (int id = 1; id <= operation_count; id++) {
+        const struct operation *op = &operations[id];
+        bool is_earlier = op->is_decided && op->decided_at < put->began_at;
+        bool leaves_tombstone = op->method == DELETE || op->ttl > 0;
+
+        if (op->key == put->key && leaves_tombstone && !is_earlier)
+            return true;
+    }
+    return false;
+}
+
+/* A write is safe in a ring if, in some majority of that ring, each node either
+ * holds the write or has no vote. */
+void invariants_check_write(const struct operation *put) {
+    unsigned ring = etcd_view.old_ring[partition_of_key(put->key)];
+    int count = 0;
+
+    FOR_EACH_REPLICA(node, ring)
+        if (is_holder(node, put->key, put->etag) || !has_vote(node, put->key))
+            count++;
+    if (!is_majority(count, ring) && !is_loss_accepted &&
+        !may_be_forgotten(put))
+        fail_op(put, "is not safe in the old ring of epoch %u",
+                etcd_view.epoch);
+}
+
+/* ---- A node that says "done" has handed over. */
+
+/* Return true if a node has had its record of a key since before this epoch, so
+ * that its walk must have met the record. We leave out the records that expire,
+ * because the other nodes may have forgotten those. */
+static bool has_old_value(int node, int key) {
+    const struct stored *stored = disk_find(etcd_view.ids[node], key);
+    const struct machine *m = etcd_view.machines[node];
+
+    if (m->process.listener == NULL || stored->synced_at >= epoch_began_at)
+        return false;
+
+    /* A damaged log may show us a record that the node does not have. */
+    struct holding h = m->server->holding(key_names[key]);
+    bool is_in_index = h.version.time != 0 &&
+                       is_same(h.version, version_parse(stored->version));
+    return is_in_index && !h.expires;
+}
+
+/* The walk must have put the record, or a newer one, on a majority of the new
+ * ring, and on that ring's newcomers. */
+static void check_handover(int giver, int key) {
+    const char *version = disk_find(etcd_view.ids[giver], key)->version;
+    unsigned ring = etcd_view.new_ring[partition_of_key(key)];
+    int count = 0;
+
+    FOR_EACH_REPLICA(node, ring) {
+        if (is_holder(node, key, version))
+            count++;
+        else if (etcd_view.is_newcomer[node])
+            report(key, NULL, "%c is done, but the newcomer %c lacks its %s",
+                   etcd_view.names[giver], etcd_view.names[node],
+                   key_names[key]);
+    }
+    if (!is_majority(count, ring))
+        report(key, NULL, "%c is done, but its %s is on no new majority",
+               etcd_view.names[giver], key_names[key]);
+}
+
+/* Check both invariants for the view that etcd has just got. */
+void invariants_check_view(bool is_new_epoch) {
+    if (tuning.is_story)
+        return;
+    if (is_new_epoch)
+        epoch_began_at = now;
+
+    /* Without a move, nobody would hand anything over to the new ring. */
+    bool has_one_ring = memcmp(etcd_view.old_ring, etcd_view.new_ring,
+                               sizeof etcd_view.old_ring) == 0;
+    if (!etcd_view.is_moving && !has_one_ring)
+        fail("epoch %u has two rings, but no move", etcd_view.epoch);
+
+    for (int key = 0; key < KEYS; key++) {
+        if (last_seen[key] != NULL)
+            invariants_check_write(last_seen[key]);
+        FOR_EACH_REPLICA(node, etcd_view.old_ring[partition_of_key(key)]) {
+            bool is_done = etcd_view.done_epochs[node] == etcd_view.epoch;
+
+            if (is_done && has_vote(node, key) && has_old_value(node, key))
+                check_handover(node, key);
+        }
+    }
+}
