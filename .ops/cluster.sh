@@ -90,7 +90,8 @@ view() {
     [ -z "$newest" ] || cat "${newest%%:*}"
 }
 
-members() { view | cut -d ' ' -f 2 | grep -x 'node[1-9]' | sort; }
+names() { cut -d ' ' -f 2 | grep -x 'node[1-9]' | sort; }
+members() { view | names; }
 nobody_is_leaving() { ! view | grep -qw Leaving; }
 
 # Print as many unused names as the cluster needs to have NODES nodes.
@@ -170,6 +171,8 @@ launch_node() {
         -port "$(port "$1")" -dataPath "data/$1"
 }
 
+is_listening() { curl --fail -o /dev/null "$(url "$1")/_health"; }
+
 # A 200 from /_ready promises half of the partitions. Only "ok" promises all.
 is_ready() {
     case $1 in
@@ -240,8 +243,11 @@ start() {
         --listen-client-urls "$(url etcd)" --advertise-client-urls "$(url etcd)"
     await is_ready etcd
 
-    # A removal that is under way must end before we count the members.
+    # If a member refuses its directory, we show why before we change anything.
     for node in $(members); do launch_node "$node"; done
+    await is_listening $(view | grep -vw Leaving | names)
+
+    # A removal that is under way must end before we count the members.
     wait_until 60 nobody_is_leaving ||
         fail "A node is still being removed. See \`make status\` and data/node*.log."
     nodes=$(members)
