@@ -11,7 +11,7 @@
 
 #include <pthread.h>
 
-#define ALL_NAMES "abcdef"
+#define ALL_NAMES "abcdefg"
 
 /* ---- etcd */
 
@@ -51,18 +51,19 @@ void etcd_kill(void) {
 }
 
 char *etcdctl(const char *arguments) {
+    test_needs("etcdctl");
     return output("exec 2>etcdctl.log; etcdctl --endpoints 127.0.0.1:%d %s",
                   etcd.port, arguments);
 }
 
 /* ---- The cluster */
 
-struct node *a, *b, *c, *d, *e, *f;
+struct node *a, *b, *c, *d, *e, *f, *g;
 
 static void load_reset(void);
 
 struct node *node_named(char name) {
-    struct node *nodes[] = {a, b, c, d, e, f};
+    struct node *nodes[] = {a, b, c, d, e, f, g};
 
     return nodes[name - 'a'];
 }
@@ -79,7 +80,7 @@ static char *running_names(void) {
 }
 
 void cluster_create(void) {
-    struct node **nodes[] = {&a, &b, &c, &d, &e, &f};
+    struct node **nodes[] = {&a, &b, &c, &d, &e, &f, &g};
 
     load_reset();
     etcd_create();

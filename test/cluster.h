@@ -1,7 +1,7 @@
 /*
- * cluster.h - etcd, a cluster of up to six nodes, and a client that checks it.
+ * cluster.h - etcd, a cluster of up to seven nodes, and a client that checks it.
  *
- * The nodes are called a to f. A function that takes `names` works on the nodes
+ * The nodes are called a to g. A function that takes `names` works on the nodes
  * whose letters are in that string. A typical test reads like this:
  *
  *     cluster_start("abc");
@@ -32,7 +32,8 @@ extern struct etcd {
 void etcd_start(void);
 void etcd_kill(void);
 
-/* Run etcdctl, which must succeed, and return its output. */
+/* Run etcdctl, which must succeed, and return its output. Skip the test if it
+ * is not installed. */
 char *etcdctl(const char *arguments);
 
 /* The address that etcd listens on. */
@@ -40,7 +41,7 @@ extern const char *etcd_host;
 
 /* ---- The cluster */
 
-extern struct node *a, *b, *c, *d, *e, *f;
+extern struct node *a, *b, *c, *d, *e, *f, *g;
 
 struct node *node_named(char name);
 

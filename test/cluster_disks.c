@@ -145,6 +145,24 @@ TEST_CASE(scrubbing_reads_all_of_a_large_value_from_the_disk) {
     expect_exit(c, 1, "corrupt");
 }
 
+/* Restart c, and return the descriptor of the first log that it scrubs. */
+static int first_scrubbed_log(void) {
+    char *event;
+
+    node_kill(c);
+    file_write("c.trace", "", 0);
+    node_start(c);
+    WAIT_UNTIL((event = strchr(file_read("c.trace", NULL), '<')) != NULL);
+    return atoi(event + 1);
+}
+
+TEST_CASE(scrubbing_does_not_always_begin_with_the_same_log) {
+    cluster_start("abc");
+    node_fault(c, "traced-reads", true);
+    int first = first_scrubbed_log();
+    WAIT_UNTIL(first_scrubbed_log() != first);
+}
+
 /* Each obstacle begins before the previous one ends. A node that exits fails
  * pass_time(), and 90 seconds are enough to scrub all logs. */
 TEST_CASE(scrubbing_rests_unless_a_refill_could_succeed) {

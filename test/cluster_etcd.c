@@ -156,14 +156,28 @@ TEST_CASE(restored_etcd_gets_the_newest_view_back) {
     follow_advice_and_finish();
 }
 
-/* After a restore, two histories may reach one epoch by different removals. */
-TEST_CASE(view_of_our_epoch_with_another_removal_is_not_ours) {
+/* After a restore, two histories may reach one epoch with other nodes, or with
+ * other rings. The last two views lack a partition, or name a stranger. */
+TEST_CASE(view_of_our_epoch_with_other_contents_is_not_ours) {
+    const char *const cases[][2] = {
+        {"2s/Ready/Joining/", ADVICE},
+        {"s/05 old 00000007/05 old 3/", ADVICE},
+        {"s/new 00000007/new 3/", ADVICE},
+        {"/^partition 05/d", "not a view"},
+        {"s/05 old 00000007/05 old e/", "not a view"}};
+
     cluster_start("abc");
-    char *lines = output("sed '$d; 2s/Ready/Leaving/' a/view");
-    MUST("echo '%schecksum %08x' >forked", lines,
-         (uint32_t)ring_hash(0, lines, strlen(lines)));
-    etcdctl("put estoraje/view <forked");
-    WAIT_UNTIL(node_logged(a, ADVICE) > 0);
+    for (size_t i = 0; i < COUNT(cases); i++) {
+        char *lines = output("sed '$d; %s' a/view", cases[i][0]);
+        int count = node_logged(a, cases[i][1]);
+
+        MUST("echo '%schecksum %08x' >forked", lines,
+             (uint32_t)ring_hash(0, lines, strlen(lines)));
+        etcdctl("put estoraje/view <forked");
+        WAIT_UNTIL(node_logged(a, cases[i][1]) > count);
+        etcdctl("put estoraje/view <a/view");
+        await_etcd(a, true);
+    }
 }
 
 /* Start a node that is not running on a new port, and wait for etcd to know. */
@@ -291,13 +305,20 @@ TEST_CASE(view_of_another_cluster_is_left_alone) {
     assert_string_equal(etcdctl(GET_VIEW), view);
 }
 
-TEST_CASE(view_of_a_later_version_is_refused_as_that) {
+TEST_CASE(view_of_another_version_is_refused_as_that) {
+    const char *const cases[][2] = {
+        {"estoraje 4 and so on", "version 4 of estoraje; back"},
+        {"estoraje 6 and so on", "later version"},
+        {"estoraje 40 and so on", "later version"}};
+
     cluster_create();
-    etcdctl("put estoraje/view 'estoraje 40 and so on'");
-    node_spawn(a);
-    expect_exit(a, 1, "version");
-    assert_int_equal(node_logged(a, ADVICE), 0);
-    assert_string_equal(etcdctl(GET_VIEW), "estoraje 40 and so on\n");
+    for (size_t i = 0; i < COUNT(cases); i++) {
+        etcdctl(text("put estoraje/view '%s'", cases[i][0]));
+        node_spawn(a);
+        expect_exit(a, 1, cases[i][1]);
+        assert_int_equal(node_logged(a, ADVICE), 0);
+        assert_string_equal(etcdctl(GET_VIEW), text("%s\n", cases[i][0]));
+    }
 }
 
 /* ---- What -etcd names */
@@ -338,9 +359,9 @@ static void impostor_answer(int listener, const char *answer) {
     close(fd);
 }
 
-/* Half a reply has no view, and yet etcd has not lost it. The 404 is what etcd
- * says if its JSON gateway is turned off. */
-TEST_CASE(reply_that_is_cut_off_is_not_an_empty_etcd) {
+/* Half a reply has no view, and yet etcd has not lost it. In the third reply, a
+ * bit of "kvs" has flipped. The 404 is what etcd says without its gateway. */
+TEST_CASE(reply_that_is_damaged_is_not_an_empty_etcd) {
     static const char beginning[] =
         "HTTP/1.0 200 OK\r\nContent-Type: application/json\r\n\r\n"
         "{\"header\":{\"revision\":\"9\"},\"succeeded\":true,\"responses\":"
@@ -355,6 +376,8 @@ TEST_CASE(reply_that_is_cut_off_is_not_an_empty_etcd) {
     int listener = port_listen(port);
     impostor_answer(listener, beginning);
     impostor_answer(listener, text("%s,\"kvs\":[{\"value\":\"AAAA", beginning));
+    impostor_answer(listener, text("%s,\"jvs\":[{\"value\":\"%s\"}]}}]}",
+                                   beginning, output("base64 -w 0 a/view")));
     impostor_answer(listener, "HTTP/1.0 404 Not Found\r\n\r\nnot found\n");
     close(listener);
 

@@ -74,6 +74,7 @@ static void expect_json(const char *path, const char *filter) {
 }
 
 TEST_CASE(status_describes_the_cluster) {
+    test_needs("jq");
     cluster_start("abcd");
     char *entry = text("{name: \"b\", address: \"127.0.0.1:%d\","
                        " status: \"Ready\", reachable: true}",
@@ -213,6 +214,33 @@ TEST_CASE(all_nodes_are_exchanged_unnoticed) {
     assert_int_equal(remove_node(d, "f"), 200);
     assert_int_equal(remove_node(d, "e"), 409);
     expect_dismissal(f);
+    load_finish();
+}
+
+static char *placement(void) {
+    return strstr(json_get(a, "/_cluster_status"), "\"partitions\"");
+}
+
+/* All nodes but d get other_ring.c. Neither that nor the epochs of a refill may
+ * move a partition. A join then moves most of them, and a removal some. */
+TEST_CASE(ring_may_change_in_a_cluster_that_has_data) {
+    cluster_start("abcd");
+    batch_put(a, old_keys);
+    char *before = placement();
+    cluster_kill("abc");
+    for (const char *name = "abce"; *name != '\0'; name++)
+        node_named(*name)->program = "\"$CHECKOUT/build/other-ring\"";
+    MUST("rm c/00.log");
+    cluster_add("abc");
+    assert_string_equal(placement(), before);
+
+    load_start("ad", MOVING);
+    cluster_add("e");
+    batch_expect(d, old_keys);
+    assert_int_equal(remove_node(d, "b"), 200);
+    assert_int_equal(node_wait(b), 0);
+    cluster_settle();
+    batch_expect(e, old_keys);
     load_finish();
 }
 

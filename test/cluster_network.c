@@ -57,6 +57,8 @@ static void network_repair(void) {
 
 /* Call cluster_create(), and prepare machines for a to d. */
 static void network_create(void) {
+    test_needs("ip");
+    test_needs("nft");
     if (getenv("IN_NAMESPACE") == NULL)
         test_skip("this system does not allow `unshare -rn` with veth and nft");
     etcd_host = "0.0.0.0";
@@ -132,6 +134,24 @@ TEST_CASE(broken_link_goes_unnoticed) {
         cluster_settle();
     }
     load_finish();
+}
+
+/* For a machine that is off, a router sometimes says nothing, and sometimes
+ * that the machine or its network is unreachable. */
+TEST_CASE(etcd_whose_machine_is_off_is_logged_once) {
+    static const char *const statements[] = {
+        "reject with icmp host-unreachable", "drop",
+        "reject with icmp net-unreachable"};
+    enum { LONGER_THAN_AN_ATTEMPT_MS = 4000 };
+
+    network_create();
+    cluster_add("ab");
+    for (size_t i = 0; i < COUNT(statements); i++) {
+        MUST("nft insert rule ip router input tcp dport %d %s", etcd.port,
+             statements[i]);
+        sleep_ms(LONGER_THAN_AN_ATTEMPT_MS);
+    }
+    assert_int_equal(node_logged(a, "cannot use etcd"), 1);
 }
 
 /* The values take longer than 200 ms only because they share the link to d. On

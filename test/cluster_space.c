@@ -11,8 +11,10 @@
 
 /* Return the sizes and times of the nodes' files, and etcd's revision. */
 static char *disks_describe(const char *names) {
-    return text("%s%s", etcdctl("get estoraje/view -w fields | grep Revision"),
-                output("stat -c '%%n %%s %%y' [%s]/* 2>&1 || true", names));
+    return output(
+        "curl -fsS 127.0.0.1:%d/v3/kv/range -d '{\"key\":\"AA==\"}' &&"
+        " { stat -c '%%n %%s %%y' [%s]/* 2>&1 || true; }",
+        etcd.port, names);
 }
 
 /* Return whether the nodes write nothing and send no values during several
@@ -134,6 +136,22 @@ TEST_CASE(two_full_disks_refuse_writes_until_keys_are_deleted) {
     http_expect_many(b, "DELETE /filling", NULL, VALUES, 200);
     WAIT_UNTIL(http_status(a, "PUT /key", value) == 200);
     expect_read(c, "/refused", NULL);
+}
+
+/* The old nodes are full, so the move can end only if it sends them no value.
+ * What they drop afterwards gives them room again. */
+TEST_CASE(join_needs_room_only_on_the_new_node) {
+    struct batch stored = {"/stored/", 320, MIB / 8};
+
+    cluster_start_on_small_disks("abcdef");
+    batch_put(a, stored);
+    for (const char *name = "abcdef"; *name != '\0'; name++)
+        disk_fill(node_named(*name), 65);
+    http_expect(a, "PUT /more", "", "1", 507);
+
+    cluster_add("g");
+    batch_expect(g, stored);
+    WAIT_UNTIL(http_status(a, "PUT /more", "1") == 200);
 }
 
 /* Node c never gets these values, but is sent their tombstones. If those took

@@ -19,7 +19,8 @@
  *                      switch this on only before the node starts
  *     unset-clock      the time of day stays in the first second of 1970
  *     traced-reads     the file $FAULTS.trace gets an "a" for each advice to
- *                      prefetch, and an "r" for each read
+ *                      prefetch, an "r" for each read, and <N> for each advice
+ *                      to drop the cache of descriptor N
  *
  * A call that hangs creates the file $FAULTS.NAME.met. If $KILL_AT is N, the
  * node gets SIGKILL just before its Nth write, sync, rename or unlink.
@@ -135,14 +136,14 @@ int fdatasync(int fd) {
     return fsync(fd);
 }
 
-static void trace_add(const char *letter) {
+static void trace_add(const char *event) {
     char path[PATH_MAX];
 
     if (!is_on("traced-reads"))
         return;
     snprintf(path, sizeof path, "%s.trace", getenv("FAULTS"));
     FILE *trace = fopen(path, "a");
-    fputs(letter, trace);
+    fputs(event, trace);
     fclose(trace);
 }
 
@@ -154,6 +155,12 @@ int posix_fadvise64(int fd, off64_t offset, off64_t len, int advice) {
         REAL(pwrite64)(fd, "?", 1, DAMAGE_OFFSET);
     if (advice == POSIX_FADV_WILLNEED)
         trace_add("a");
+    if (advice == POSIX_FADV_DONTNEED) {
+        char event[16];
+
+        sprintf(event, "<%d>", fd);
+        trace_add(event);
+    }
     return REAL(posix_fadvise64)(fd, offset, len, advice);
 }
 

@@ -1,9 +1,9 @@
 /*
  * formats.c - Fixed examples of a log, a view and the messages between nodes.
  *
- * Any version 4.x must read the directories of version 4.0, and work beside it.
+ * Any version 5.x must read the directories of version 5.0, and work beside it.
  * So if one of these tests fails, change the server and not the example. Node a
- * is real, and the test plays node b. placement.c pins the ring and the hash.
+ * is real, and the test plays node b. placement.c pins the hash.
  */
 #include "harness.h"
 
@@ -25,6 +25,8 @@
     "x \nuntil 2100\n"
 #define LOG HEADER VALUE TOMBSTONE EXPIRING
 
+#define LISTED "x 00060a0b0c0d0e03-a1a2a3a4a5a6a7a8 f4865700\n"
+
 /* The version and the size of VALUE, as a message has them. */
 #define VERSION "00060a0b0c0d0e01 a1a2a3a4a5a6a7a8"
 #define SIZE    "0000000000000055"
@@ -37,17 +39,30 @@ static unsigned checksum(const char *string) {
 
 static char *view_text(int epoch, const char *more_nodes) {
     char *lines = text(
-        "estoraje 4 cluster 1122334455667788 epoch %d\n"
+        "estoraje 5 cluster 1122334455667788 epoch %d\n"
         "0 a 127.0.0.1 %d 0aaaaaaaaaaaaaaa Ready lost 00000000 in 0 done 0\n"
         "1 b 127.0.0.1 %d 0bbbbbbbbbbbbbbb Ready lost 00000000 in 0 done 0\n%s",
         epoch, a->port, b->port, more_nodes);
 
+    for (int p = 0; p < 32; p++)
+        lines = text("%spartition %02d old 00000003 new 00000003\n", lines, p);
     return text("%schecksum %08x\n", lines, checksum(lines));
 }
 
+/* Return a message, with the checksum of its first line in front. */
+static char *sealed(const char *message) {
+    char *line = strndup(message, strcspn(message, "\n") + 1);
+
+    return text("%08x %s", checksum(line), message);
+}
+
+/* Return the end of a message whose body is not a record, from its size on. */
+static char *with_body(const char *key, const char *body) {
+    return text("%016zx %016x %s\n%s", strlen(body), checksum(body), key, body);
+}
+
 static char *view_message(const char *sender, const char *view) {
-    return text("VIEW 0 0 0 0 0 0 0 0 %016zx %s\n%s", strlen(view), sender,
-                view);
+    return text("VIEW 0 0 0 0 0 0 0 0 0 %s", with_body(sender, view));
 }
 
 /* Give node a the directory of a member, with empty logs. etcd is down. */
@@ -69,30 +84,47 @@ static char *wall_time(void) {
     return text("%016llx", (unsigned long long)time(NULL) * 1000000);
 }
 
-#define SEND(link, ...) assert_true(http_print(link, text(__VA_ARGS__)))
+#define SEND(link, ...) assert_true(http_print(link, sealed(text(__VA_ARGS__))))
 
 /* In a pattern, this matches an id or a time. */
 #define ANY "????????????????"
 
-/* Expect bytes that match the pattern. Return the id that follows the verb. */
-static char *receive(FILE *link, const char *pattern) {
+#define PING "PING 0 0 0 0 0 0 0 0 0 0 0 \n"
+
+/* Expect bytes that match the pattern, and return them. */
+static char *receive_bytes(FILE *link, const char *pattern) {
     char *got = repeated('\0', strlen(pattern));
     size_t len = fread(got, 1, strlen(pattern), link);
 
     EXPECT(len > 0 && fnmatch(pattern, got, 0) == 0,
            "expected:\n%sbut got:\n%s", pattern, got);
-    return strndup(strchr(got, ' ') + 1, strlen(ANY));
+    return got;
+}
+
+/* Expect a message and its checksum. Return the id that follows the verb. */
+static char *receive(FILE *link, const char *pattern) {
+    char *got = receive_bytes(link, text("???????? %s", pattern));
+    char *message = strchr(got, ' ') + 1;
+
+    assert_string_equal(got, sealed(message));
+    return strndup(strchr(message, ' ') + 1, strlen(ANY));
 }
 
 /* ---- Node a as a replica */
 
+static FILE *member_dial(const char *view) {
+    FILE *link = http_connect(a);
+
+    http_print(link, "NODE 0aaaaaaaaaaaaaaa\r\n");
+    SEND(link, "%s", view_message("b", view));
+    receive(link, view_message("a", view));
+    return link;
+}
+
 static FILE *member_start_and_dial(const char *view) {
     node_spawn(a);
     WAIT_UNTIL(is_listening(a));
-    FILE *link = http_connect(a);
-    SEND(link, "NODE 0aaaaaaaaaaaaaaa\r\n%s", view_message("b", view));
-    receive(link, view_message("a", view));
-    return link;
+    return member_dial(view);
 }
 
 TEST_CASE(replica_reads_a_fixed_directory_and_gives_fixed_replies) {
@@ -101,26 +133,17 @@ TEST_CASE(replica_reads_a_fixed_directory_and_gives_fixed_replies) {
     MUST("echo 000000000000000c >a/generation");
     FILE *link = member_start_and_dial(view_text(12, ""));
 
-    SEND(link, "PING 0 0 0 0 0 0 0 0 0 \n");
-    receive(link, "PONG 0 " ANY " 0 0 0 0 0 c 0 \n");
-    SEND(link, "QUERY 1 %s 1 0 0 0 0 0 0 a%%2021\n", wall_time());
-    receive(link, "HAVE 1 0 0 0 " VERSION " " SIZE " 0 0 a%2021\n");
-    SEND(link, "FETCH 2 %s 1 0 0 0 " SIZE " 0 0 a%%2021\n", wall_time());
-    receive(link, "RECORD 2 0 0 0 0 0 " SIZE " 0 " SIZE " a%2021\n" VALUE);
+    SEND(link, PING);
+    receive(link, "PONG 0 " ANY " 0 0 0 0 0 0 c 0 0 \n");
+    SEND(link, "QUERY 1 %s 1 0 0 0 0 0 0 0 0 a%%2021\n", wall_time());
+    receive(link, "HAVE 1 0 0 0 " VERSION " " SIZE " 0 0 0 0 a%2021\n");
+    SEND(link, "FETCH 2 %s 1 0 0 0 " SIZE " 0 0 0 0 a%%2021\n", wall_time());
+    receive(link, "RECORD 2 0 0 0 0 0 " SIZE " 0 0 " SIZE " 0 a%2021\n" VALUE);
 
     /* Only x has its position in the second half of partition 3. */
-    SEND(link, "LIST 3 %s 1 0 0 0 0 0000000380000000 0 \n", wall_time());
-    receive(link, "KEYS 3 0 0 0 0 0 0 0000000400000000 000000000000002d \n"
-                  "x 00060a0b0c0d0e03-a1a2a3a4a5a6a7a8 f4865700\n");
-
-    /* For HEAD, version 4.2 asks for 0 bytes of a large record. */
-    char *large = text("00050000 %016d-%016d 00000000 z \n%s\n", 1, 1,
-                       repeated('v', 0x50000 - 65));
-    SEND(link, "STORE 4 %s 1 0 0 0 50000 0 50000 z\n%08x %s", wall_time(),
-         checksum(large), large);
-    receive(link, "HAVE 4 0 0 0 1 1 0000000000050000 0 0 z\n");
-    SEND(link, "FETCH 5 %s 1 0 0 0 0 0 0 z\n", wall_time());
-    receive(link, "RECORD 5 0 0 0 0 0 0 0 0 z\n");
+    SEND(link, "LIST 3 %s 1 0 0 0 0 0000000380000000 0 0 0 \n", wall_time());
+    receive(link, text("KEYS 3 0 0 0 0 0 0 0000000400000000 0 %s",
+                       with_body("", LISTED)));
 
     /* A standalone node shows what the records mean. */
     MUST("mkdir b && cp a/*.log b");
@@ -138,13 +161,13 @@ TEST_CASE(replica_writes_a_fixed_log) {
     for (size_t i = 0; i < COUNT(records); i++) {
         const char *key = records[i][0], *record = records[i][1];
 
-        SEND(link, "STORE 1 %s 1 0 0 0 %016zx 0 %016zx %s\n%s", wall_time(),
+        SEND(link, "STORE 1 %s 1 0 0 0 %016zx 0 0 %016zx 0 %s\n%s", wall_time(),
              strlen(record), strlen(record), key, record);
         receive(link,
-                text("HAVE 1 0 0 0 " ANY " " ANY " " ANY " 0 0 %s\n", key));
+                text("HAVE 1 0 0 0 " ANY " " ANY " " ANY " 0 0 0 0 %s\n", key));
     }
     node_stop(a);
-    assert_string_equal(output("tr -d '\\0' <a/03.log"), LOG);
+    assert_string_equal(file_read("a/03.log", NULL), LOG);
 }
 
 TEST_CASE(node_saves_a_fixed_view) {
@@ -158,6 +181,36 @@ TEST_CASE(node_saves_a_fixed_view) {
     assert_string_equal(file_read("a/view", NULL), view);
 }
 
+/* A node must hang up at any flipped bit, and act on nothing. Its stopped clock
+ * shows that it does not just time out, waiting for a body of the wrong size.
+ * The PING ends a line whose own newline is damaged. */
+TEST_CASE(each_flipped_bit_in_a_message_ends_the_connection) {
+    char *messages[] = {
+        sealed(text("STORE 1 %s 1 0 0 0 55 0 0 55 0 a%%2021\n%s", wall_time(),
+                    VALUE)),
+        sealed(
+            text("KEYS 3 0 0 0 0 0 0 400000000 0 %s", with_body("", LISTED)))};
+
+    member_create();
+    node_fault(a, "stopped-clock", true);
+    char *view = view_text(12, "");
+    member_start_and_dial(view);
+    for (size_t i = 0; i < COUNT(messages); i++) {
+        for (size_t bit = 0; bit < 8 * strlen(messages[i]); bit++) {
+            char *bytes = text("%s%s", messages[i], sealed(PING));
+            size_t len = strlen(bytes);
+            FILE *link = member_dial(view);
+
+            bytes[bit / 8] ^= (char)(1 << bit % 8);
+            http_write(link, bytes, len);
+            EXPECT(fgetc(link) == EOF && feof(link), "this passed: %s", bytes);
+            fclose(link);
+        }
+    }
+    assert_true(node_metric(a, "keys") == 0);
+    assert_int_equal(node_logged(a, "damaged"), 1);
+}
+
 /* ---- Node a as a coordinator */
 
 static FILE *link_accept(int listener) {
@@ -165,38 +218,55 @@ static FILE *link_accept(int listener) {
 
     assert_true(fd >= 0);
     FILE *link = fdopen(fd, "r");
-    receive(link, "NODE 0bbbbbbbbbbbbbbb\r\n");
+    receive_bytes(link, "NODE 0bbbbbbbbbbbbbbb\r\n");
     receive(link, view_message("a", view_text(12, "")));
-    receive(link, "PING 0 0 0 0 0 0 0 0 0 \n");
-    SEND(link, "%sPONG 0 %s 0 0 0 0 0 0 0 \n",
-         view_message("b", view_text(12, "")), wall_time());
+    receive(link, PING);
+    SEND(link, "%s", view_message("b", view_text(12, "")));
+    SEND(link, "PONG 0 %s 0 0 0 0 0 0 0 0 0 \n", wall_time());
     return link;
 }
 
-/* The stopped clock keeps further pings and repairs off the links. */
-TEST_CASE(coordinator_sends_fixed_requests) {
+/* Start node a, and send it a request. Return the link on which it turns to b.
+ * The stopped clock keeps further pings and repairs off the links. */
+static FILE *coordinator_start(const char *request, FILE **client) {
     member_create();
     int listener = port_listen(b->port);
     node_fault(a, "stopped-clock", true);
     node_spawn(a);
     FILE *lanes[] = {link_accept(listener), link_accept(listener)};
 
-    FILE *client = http_start(a, "GET /%61%2021", "", NULL);
+    *client = http_start(a, request, "", NULL);
     WAIT_UNTIL(http_has_input(lanes[0], 0) || http_has_input(lanes[1], 0));
-    FILE *link = http_has_input(lanes[0], 0) ? lanes[0] : lanes[1];
-    char *id = receive(link, "QUERY " ANY " " ANY " 1 0 0 0 0 0 0 a%2021\n");
-    SEND(link, "HAVE %s 0 0 0 " VERSION " " SIZE " 0 0 a%%2021\n", id);
-    receive(link, "FETCH " ANY " " ANY " 1 0 0 0 " SIZE " 0 0 a%2021\n");
-    SEND(link, "RECORD %s 0 0 0 0 0 " SIZE " 0 " SIZE " a%%2021\n%s", id,
+    return http_has_input(lanes[0], 0) ? lanes[0] : lanes[1];
+}
+
+TEST_CASE(coordinator_sends_fixed_requests) {
+    FILE *client, *link = coordinator_start("GET /%61%2021", &client);
+
+    char *id =
+        receive(link, "QUERY " ANY " " ANY " 1 0 0 0 0 0 0 0 0 a%2021\n");
+    SEND(link, "HAVE %s 0 0 0 " VERSION " " SIZE " 0 0 0 0 a%%2021\n", id);
+    receive(link, "FETCH " ANY " " ANY " 1 0 0 0 " SIZE " 0 0 0 0 a%2021\n");
+    SEND(link, "RECORD %s 0 0 0 0 0 " SIZE " 0 0 " SIZE " 0 a%%2021\n%s", id,
          VALUE);
     assert_string_equal(http_finish(client).body, "hello");
 
     http_start(a, "DELETE /x", "", NULL);
-    id = receive(link, "QUERY " ANY " " ANY " 1 0 0 0 0 0 0 x\n");
-    SEND(link, "HAVE %s 0 0 0 " VERSION " " SIZE " 0 0 x\n", id);
-    receive(link, "STORE " ANY " " ANY " 1 0 0 0 " ANY " 0 " ANY " x\n");
-    receive(link, "???????? 00000041 " ANY "-" ANY " 00000001 x \n\n");
+    id = receive(link, "QUERY " ANY " " ANY " 1 0 0 0 0 0 0 0 0 x\n");
+    SEND(link, "HAVE %s 0 0 0 " VERSION " " SIZE " 0 0 0 0 x\n", id);
+    receive(link, "STORE " ANY " " ANY " 1 0 0 0 " ANY " 0 0 " ANY " 0 x\n"
+                  "???????? 00000041 " ANY "-" ANY " 00000001 x \n\n");
+}
 
-    http_start(a, "GET /?list&prefix=p", "", NULL);
-    receive(link, "LIST " ANY " " ANY " 1 0 0 0 0 0 0 p\n");
+/* Node b sends only the first page, so a listing that went on would hold up the
+ * next request on its connection for ever. */
+TEST_CASE(head_of_a_listing_ends_with_its_headers) {
+    FILE *client, *link = coordinator_start("HEAD /?list&prefix=x", &client);
+
+    char *id = receive(link, "LIST " ANY " " ANY " 1 0 0 0 0 0 0 0 0 x\n");
+    SEND(link, "KEYS %s 0 0 0 0 0 0 100000000 0 %s", id,
+         with_body("x", LISTED));
+    assert_int_equal(http_receive(client, true).status, 200);
+    http_send(client, "GET /_health", "", NULL, 0);
+    assert_int_equal(http_finish(client).status, 200);
 }

@@ -214,6 +214,7 @@ struct node *node_new(const char *name) {
 
     *node = (struct node){.name = strdup(name), .prefix = "", .flags = ""};
     node->port = port_reserve();
+    node->program = "\"$ESTORAJE\"";
     node->can_have_faults = true;
     return node;
 }
@@ -235,10 +236,10 @@ void node_spawn(struct node *node) {
         preload =
             text("env LD_PRELOAD=./faults.so FAULTS=\"$SANDBOX/%s\"", name);
     }
-    node->pid = process_start("exec >%s 2>&1; exec %s %s \"$ESTORAJE\" -name %s"
+    node->pid = process_start("exec >%s 2>&1; exec %s %s %s -name %s"
                               " -port %d -dataPath %s %s",
-                              log, preload, node->prefix, name, node->port,
-                              name, node->flags);
+                              log, preload, node->prefix, node->program, name,
+                              node->port, name, node->flags);
 }
 
 void node_start(struct node *node) {
@@ -385,6 +386,7 @@ void disk_create(const struct node *node, int size_mib) {
 }
 
 void disk_create_xfs(const struct node *node, int size_mib) {
+    test_needs("mkfs.xfs");
     MUST("mkfs.xfs -q -d file,name=%s.xfs,size=%dm", node->name, size_mib);
     disk_mount(node, "unshare -m", text("-o loop %s.xfs", node->name),
                "mounting XFS needs root, loop devices and a kernel with XFS");
@@ -728,6 +730,11 @@ void test_skip(const char *reason) {
     skip();
 }
 
+void test_needs(const char *program) {
+    if (shell("command -v %s >/dev/null", program) != 0)
+        test_skip(text("%s is not installed", program));
+}
+
 static struct CMUnitTest tests[TESTS_MAX];
 static size_t test_count;
 
@@ -768,6 +775,7 @@ int main(void) {
     }
     environment_clean();
     setenv("ESTORAJE", absolute, true);
+    setenv("CHECKOUT", realpath(".", NULL), true);
     faults_library = realpath("build/faults.so", NULL);
 
     /* A sanitizer must not exit with a code that the server uses. */

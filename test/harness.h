@@ -59,6 +59,9 @@ void test_register(const char *name, void (*function)(void));
 /* End the current test as skipped, and say why. */
 void test_skip(const char *reason);
 
+/* Skip the current test unless a program is installed. */
+void test_needs(const char *program);
+
 /* Fail the test with a message in the style of printf(), unless it holds. */
 #define EXPECT(condition, ...)                 \
     do {                                       \
@@ -132,6 +135,7 @@ struct node {
 
     /* These are shell text, which a test may set before it starts the node. */
     const char *prefix;   /* Before the program: "env A=b", "unshare -r". */
+    const char *program;  /* By default, the server that is being tested. */
     const char *flags;    /* After -name, -port and -dataPath. */
     bool can_have_faults; /* Preload faults.c. It is true by default. */
 };

@@ -1,107 +1,116 @@
 /*
- * placement.c - What ring.h promises, checked for many sets of node names.
+ * placement.c - What ring.h promises, checked for random series of changes.
  */
 #include "harness.h"
 
+#include <sys/param.h>
+
 #include "../ring.h"
 
-#define NAME_SETS 20
+static const char *names[NODES_MAX];
+static node_set nodes, replicas[PARTITIONS];
 
-/* Place the partitions on `count` nodes, whose names depend on `name_set`. */
-static void place(node_set replicas[PARTITIONS], int count, int name_set) {
-    const char *names[NODES_MAX] = {NULL};
+#define size_of(set) __builtin_popcount(set)
 
-    for (int node = 0; node < count; node++)
-        names[node] = text("db%d-%d", name_set, node);
+/* Begin a series, which is the same in each run of the tests. */
+static void series_begin(unsigned seed) {
+    srandom(seed);
+    nodes = 0;
+    memset(names, 0, sizeof names);
+    memset(replicas, 0, sizeof replicas);
+}
+
+/* Return `count` random nodes of a set, or all if it has fewer. */
+static node_set choose(node_set set, long count) {
+    while (size_of(set) > count)
+        set &= ~NODE(random() % NODES_MAX);
+    return set;
+}
+
+/* Let some nodes join and others leave. Each partition must have its replicas
+ * again, and each replica that has moved must be due to one of those nodes. */
+static void change(node_set joining, node_set leaving) {
+    node_set before[PARTITIONS];
+
+    for (int node = 0; node < NODES_MAX; node++) {
+        if (joining & NODE(node))
+            names[node] = text("db%ld", random());
+        if (leaving & NODE(node))
+            names[node] = NULL;
+    }
+    nodes = (nodes | joining) & ~leaving;
+    memcpy(before, replicas, sizeof before);
     ring_place(names, replicas);
-}
 
-static int load_of(const node_set replicas[PARTITIONS], int node) {
-    int load = 0;
-
-    for (int partition = 0; partition < PARTITIONS; partition++) {
-        if (replicas[partition] & NODE(node))
-            load++;
-    }
-    return load;
-}
-
-TEST_CASE(partitions_have_three_replicas_and_nodes_have_even_shares) {
-    node_set replicas[PARTITIONS];
-
-    for (int count = 1; count <= NODES_MAX; count++) {
-        int copies = count < REPLICAS ? count : REPLICAS;
-        int share = PARTITIONS * copies / count;
-        int slack = share / 5 + 2;
-
-        for (int name_set = 0; name_set < NAME_SETS; name_set++) {
-            place(replicas, count, name_set);
-            for (int p = 0; p < PARTITIONS; p++) {
-                assert_int_equal(__builtin_popcount(replicas[p]), copies);
-                assert_int_equal((uint64_t)replicas[p] >> count, 0);
-            }
-            for (int node = 0; node < count; node++)
-                EXPECT(abs(load_of(replicas, node) - share) <= slack,
-                       "one of %d nodes has %d partitions", count,
-                       load_of(replicas, node));
-        }
-    }
-}
-
-/* The new node's share has to move. Even loads cost some more movement, but far
- * less than placing the partitions anew would. */
-TEST_CASE(new_node_moves_few_replicas) {
-    node_set before[PARTITIONS], after[PARTITIONS];
-
-    for (int count = 3; count < 12; count++) {
-        int needed = 0;
-        int moved = 0;
-
-        for (int name_set = 0; name_set < NAME_SETS; name_set++) {
-            place(before, count, name_set);
-            place(after, count + 1, name_set);
-            needed += load_of(after, count);
-            for (int p = 0; p < PARTITIONS; p++)
-                moved += __builtin_popcount(after[p] & ~before[p]);
-        }
-        EXPECT(moved <= needed * 5 / 2, "node %d moves %d replicas to get %d",
-               count + 1, moved, needed);
-    }
-}
-
-TEST_CASE(placement_depends_on_names_and_not_on_their_order) {
-    const char *names[NODES_MAX] = {NULL};
-    node_set dense[PARTITIONS], sparse[PARTITIONS];
-
-    place(dense, 5, 0);
-    for (int node = 0; node < 5; node++)
-        names[NODES_MAX - 1 - 2 * node] = text("db0-%d", node);
-    ring_place(names, sparse);
     for (int p = 0; p < PARTITIONS; p++) {
-        for (int node = 0; node < 5; node++)
-            assert_int_equal(dense[p] >> node & 1,
-                             sparse[p] >> (NODES_MAX - 1 - 2 * node) & 1);
+        node_set old_takers = replicas[p] & ~before[p] & ~joining;
+
+        assert_int_equal(size_of(replicas[p]), MIN(size_of(nodes), REPLICAS));
+        assert_int_equal(replicas[p] & ~nodes, 0);
+        assert_in_range(size_of(old_takers), 0, size_of(before[p] & leaving));
     }
 }
 
-/* These are the results of version 4.0; ring.h says why they must stay. The
- * digest sums up the placements for all numbers of nodes. */
-TEST_CASE(placement_matches_the_fixed_examples) {
-    const node_set on_five_nodes[] = {
-        0x0d, 0x0e, 0x0d, 0x07, 0x1c, 0x13, 0x19, 0x0e, 0x19, 0x07, 0x0b,
-        0x0d, 0x1c, 0x15, 0x16, 0x16, 0x1a, 0x1c, 0x07, 0x13, 0x1c, 0x13,
-        0x07, 0x0d, 0x1a, 0x19, 0x0b, 0x19, 0x16, 0x16, 0x1a, 0x13};
-    node_set replicas[PARTITIONS];
-    uint64_t digest = 0;
+/* Each node must have its share, rounded up or down, give or take `slack`. */
+static void expect_shares(int slack) {
+    int count = size_of(nodes), total = PARTITIONS * MIN(count, REPLICAS);
 
-    place(replicas, 5, 0);
-    assert_memory_equal(replicas, on_five_nodes, sizeof on_five_nodes);
-    for (int count = 1; count <= NODES_MAX; count++) {
-        place(replicas, count, count);
+    for (int node = 0; node < NODES_MAX; node++) {
+        int load = 0;
+
         for (int p = 0; p < PARTITIONS; p++)
-            digest = ring_hash(digest + replicas[p], NULL, 0);
+            load += size_of(replicas[p] & NODE(node));
+        if (nodes & NODE(node))
+            assert_in_range(load, total / count - slack,
+                            (total + count - 1) / count + slack);
     }
-    assert_int_equal(digest, 0xee3c4f2ccd0b5cf7);
+}
+
+TEST_CASE(joins_move_replicas_only_to_new_nodes_and_give_even_shares) {
+    for (unsigned seed = 1; seed <= 100; seed++) {
+        series_begin(seed);
+        while (size_of(nodes) < NODES_MAX) {
+            change(choose(~nodes, random() % 3 != 0 ? 1 : 1 + random() % 9), 0);
+            expect_shares(0);
+        }
+    }
+}
+
+/* The cluster grows or shrinks to one random size after the other. Now and
+ * then, an exchange of two nodes coincides with a step. We take "about even" to
+ * mean within one replica and a tenth of the share. */
+TEST_CASE(any_series_of_changes_moves_the_least_and_stays_about_even) {
+    series_begin(1);
+    for (int round = 0; round < 400; round++) {
+        long goal = 1 + random() % (round % 2 == 0 ? NODES_MAX : 8);
+
+        while (size_of(nodes) != goal) {
+            long exchanged = random() % 8 == 0 ? 1 : 0;
+
+            if (size_of(nodes) < goal)
+                change(choose(~nodes, exchanged + 1), choose(nodes, exchanged));
+            else
+                change(choose(~nodes, exchanged), choose(nodes, exchanged + 1));
+            expect_shares(1 + PARTITIONS * REPLICAS / size_of(nodes) / 10);
+        }
+    }
+}
+
+/* The ring breaks all ties, so the slots do not matter. */
+TEST_CASE(placement_depends_on_names_and_not_on_their_slots) {
+    const char *mirrored_names[NODES_MAX] = {NULL};
+    node_set mirrored[PARTITIONS] = {0};
+
+    series_begin(1);
+    for (int node = 0; node < 7; node++) {
+        change(NODE(node), 0);
+        mirrored_names[NODES_MAX - 1 - node] = names[node];
+        ring_place(mirrored_names, mirrored);
+    }
+    for (int p = 0; p < PARTITIONS; p++)
+        for (int node = 0; node < NODES_MAX; node++)
+            assert_int_equal(replicas[p] >> node & 1,
+                             mirrored[p] >> (NODES_MAX - 1 - node) & 1);
 }
 
 /* The logs depend on the hash, so it must never change. OpenSSL computed these

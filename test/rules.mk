@@ -36,6 +36,7 @@ test: ## Run the tests (or one program: make test-http ONLY='*chunk*')
 test-%: build/test/% $(SERVER)
 	@ESTORAJE='$(ESTORAJE)' test/run.sh $<
 test-floods: build/test/floods build/test/cluster_network plain-server
+	@$(NEED) wrk
 	@echo 'The floods take about two minutes.'
 	@ESTORAJE='$(PLAIN)' test/run.sh $<
 	@ESTORAJE='$(PLAIN)' IS_FLOOD=1 ONLY='busy_link*' test/run.sh build/test/cluster_network
@@ -49,8 +50,7 @@ test-sim:
 tools:
 	@test -e /proc/self/fd || { echo 'The tests need Linux with /proc.' \
 	    'In a chroot, run: mount -t proc proc /proc'; exit 1; }
-	@$(NEED) cmocka.h:libcmocka-dev etcd:etcd-server etcdctl:etcd-client \
-	    jq wrk ip:iproute2 nft:nftables mkfs.xfs:xfsprogs
+	@$(NEED) cmocka.h:libcmocka-dev etcd:etcd-server
 plain-server: | tools
 	@$(MAKE) -sq estoraje || { echo 'Compiling estoraje' && $(MAKE) -s estoraje; }
 
@@ -63,6 +63,9 @@ build/faults.so: test/faults.c | tools
 	@$(ANNOUNCE) && $(COMPILE) -shared -fPIC -o $@ $< -ldl
 $(SANITIZED): $(PROGRAM) | tools
 	@$(ANNOUNCE) && $(COMPILE) $(SANITIZE) -o $@ estoraje.c ring.c
+build/test/cluster_membership: | build/other-ring
+build/other-ring: $(PROGRAM) test/other_ring.c | tools
+	@$(ANNOUNCE) && $(COMPILE) -O0 -o $@ estoraje.c test/other_ring.c
 build/slowdisk: bench/slowdisk.c
 	@CC='$(CC)' .ops/need.sh fuse3/fuse_opt.h:libfuse3-dev mkfs.ext4:e2fsprogs
 	mkdir -p build && $(COMPILE) -o $@ $< -lfuse3

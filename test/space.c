@@ -149,8 +149,9 @@ TEST_CASE(node_outlasts_a_program_that_takes_the_reserve) {
     disk_leave(node, 2);
 
     node_start(node);
+    size_t bytes = node_statistic(node, "io", "wchar:");
     sleep_ms(1000);
-    assert_in_range(node_statistic(node, "io", "wchar:"), 0, 4 * MIB);
+    assert_in_range(node_statistic(node, "io", "wchar:") - bytes, 0, 4 * MIB);
     disk_leave(node, 0);
     http_expect(node, "PUT /more", "", value, 507);
     expect_read(node, "/key", value);
