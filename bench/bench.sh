@@ -228,24 +228,6 @@ case_sustained() {
 
 # ---- Harder cases, which run only if CASES names them.
 
-# measure_durable [MODE_PREFIX]
-measure_durable() {
-    fill 5000 $KIB "${1-}"
-    measure 'Writes/s, 1 KiB, one client' "${1-}write" 1
-    measure 'Writes/s, 1 KiB, 64 clients' "${1-}write" 64 "$DURATION" 1
-}
-
-# What durable writes cost on the volume that has DIR. The servers of a cluster
-# would share that volume, so each store has only one.
-case_volume() {
-    begin 'estoraje, 1 node'
-    start_estoraje 1
-    measure_durable
-    begin 'etcd, 1 member'
-    start_etcd 1
-    measure_durable etcd_
-}
-
 bytes_read() { awk '/^read_bytes/ { print $2 }' "/proc/$(pid server1)/io"; }
 
 # The share from the disk shows whether the reads have really been cold. They
