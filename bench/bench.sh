@@ -7,7 +7,7 @@
 #   CASES     the functions case_* to run; 'requests pause sustained'
 #   ESTORAJE  the executable to measure
 #   ROUNDS    how often each figure is measured; 3
-#   DURATION  the seconds per run; 2. The sustained run takes 15 times as long
+#   DURATION  the seconds per run; 4. The sustained run takes 8 times as long
 #   SLOWER    how many times slower the case "scaling" makes each node; 30
 #   PORT      the servers use the 30 ports after this one; 21000
 #   DIR       where the servers keep their data. The default is build/, because
@@ -17,7 +17,7 @@ export LC_ALL=C
 cd "$(dirname "$0")/.."
 
 : "${CASES:=requests pause sustained}" "${ESTORAJE:=./estoraje}" "${ROUNDS:=3}"
-: "${DURATION:=2}" "${SLOWER:=30}" "${PORT:=21000}" "${DIR:=build}"
+: "${DURATION:=4}" "${SLOWER:=30}" "${PORT:=21000}" "${DIR:=build}"
 TIMEOUT=600 # We give up on a step after so many seconds.
 KIB=1024
 MIB=1048576
@@ -33,9 +33,12 @@ begin() {
     stop_all
 }
 
+# report NAME FIGURE: Print a figure, but leave it out of the table.
+report() { printf '    %s: %g\n' "$1" "$2" >&2; }
+
 # record ROW FIGURE
 record() {
-    printf '    %s: %g\n' "$1" "$2" >&2
+    report "$1" "$2"
     echo "$1|$column|$2" >>"$dir/results"
 }
 
@@ -75,12 +78,9 @@ print_table() {
 # measure_small [MODE_PREFIX]
 measure_small() {
     fill 5000 $KIB "${1-}"
-    measure 'Reads/s, 1 KiB' "${1-}read" 60
-    record_cpu 'CPU time in µs per read, 1 KiB'
-    measure 'Reads/s, 1 KiB, one client' "${1-}read" 1
-    measure 'Writes/s, 1 KiB' "${1-}write" 60
-    record_cpu 'CPU time in µs per write, 1 KiB'
-    measure 'Writes/s, 1 KiB, one client' "${1-}write" 1
+    measure 'Reads/s' "${1-}read" 60
+    measure 'Writes/s' "${1-}write" 60
+    measure 'Writes/s, one client' "${1-}write" 1
 }
 
 # measure_estoraje 'N nodes'
@@ -89,14 +89,6 @@ measure_estoraje() {
     start_estoraje "${1% *}"
     measure_small
     [ "$round" != 1 ] || check
-    fill 64 $MIB
-    measure 'Reads/s, 1 MiB' read 6
-    measure 'Writes/s, 1 MiB' write 6
-    [ "$1" != '6 nodes' ] || return 0 # A second start of six nodes takes too long.
-    start_estoraje "${1% *}" second
-    fill 5000 $KIB
-    # shellcheck disable=SC2016 # The backquotes are Markdown.
-    measure 'Writes/s, 1 KiB, `-sync second`' write 60
 }
 
 # measure_etcd 'N members'
@@ -111,7 +103,6 @@ case_requests() {
     measure_etcd '1 member'
     measure_estoraje '3 nodes'
     measure_etcd '3 members'
-    measure_estoraje '6 nodes'
 }
 
 # ---- What a client notices when one server of three fails.
@@ -146,7 +137,7 @@ measure_pause() {
     writes_before=$(count_writes)
     kill -s "$signal" "$(pid "server$2")"
     [ "$signal" != KILL ] || rm "$dir/server$2.pid"
-    sleep "$DURATION"
+    sleep 2
     wait_for has_more_writes "$(count_writes)"
 
     writes=$dir/${column%,*}.$state.$round
@@ -192,11 +183,9 @@ list_logs() { stat -c '%n %i %w' "$dir"/server*/*.log; }
 
 # measure_sustained MODE
 measure_sustained() {
-    echo "    Reading and writing for $((15 * DURATION)) s" >&2
-    measure 'Sustained: requests/s' "$1" 60 $((15 * DURATION))
-    for latency in median '99th percentile' maximum; do
-        record "Sustained: $latency in ms" "$(figure "$latency in ms")"
-    done
+    echo "    Reading and writing for $((8 * DURATION)) s" >&2
+    measure 'Sustained: requests/s' "$1" 60 $((8 * DURATION))
+    record 'Sustained: 99th percentile in ms' "$(figure '99th percentile in ms')"
 }
 
 case_sustained() {
@@ -216,8 +205,8 @@ case_sustained() {
     old_logs=$(list_logs)
     old_keys=$(keys_of_node3)
     measure_sustained mixed
-    record 'Sustained: keys repaired' $(($(keys_of_node3) - old_keys))
-    record 'Sustained: logs compacted, of 96' "$(list_logs | grep -cvxF "$old_logs")"
+    report 'Keys repaired' $(($(keys_of_node3) - old_keys))
+    report 'Logs compacted, of 96' "$(list_logs | grep -cvxF "$old_logs")"
     check
 
     begin 'etcd, 3 members'
@@ -227,6 +216,16 @@ case_sustained() {
 }
 
 # ---- Harder cases, which run only if CASES names them.
+
+case_large() {
+    for size in '1 node' '3 nodes'; do
+        begin "estoraje, $size"
+        start_estoraje "${size% *}"
+        fill 64 $MIB
+        measure 'Reads/s, 1 MiB' read 6
+        measure 'Writes/s, 1 MiB' write 6
+    done
+}
 
 bytes_read() { awk '/^read_bytes/ { print $2 }' "/proc/$(pid server1)/io"; }
 
@@ -290,10 +289,8 @@ start_slowed() { start_estoraje "$1" second "LD_PRELOAD=build/dilate.so SLOWER=$
 # Nodes that wait for a core do not behave like separate machines, so we fail
 # instead of reporting such a run.
 measure_slowed() {
-    # Many clients wait longer for each response, so they need a longer run.
-    run_seconds=$(($3 > 8 ? DURATION + 1 : DURATION))
     busy_before=$(machine_ticks)
-    timed measure "$1" "$2" $(($3 * nodes)) "$run_seconds" "$nodes"
+    timed measure "$1" "$2" $(($3 * nodes)) "$DURATION" "$nodes"
     busy_seconds=$(calculate "($(machine_ticks) - $busy_before) / $(getconf CLK_TCK)")
     busy_percent=$(calculate "100 * $busy_seconds / $seconds / $(nproc)")
     [ "${busy_percent%.*}" -lt 80 ] || fail "the cores were ${busy_percent%.*}% busy, \

@@ -164,30 +164,16 @@ check() { run_wrk check 12 1 12; }
 # figure NAME: Print a result of the latest run of wrk. See load.lua.
 figure() { sed -n "s/^$1: //p" "$dir/wrk.out"; }
 
-# Print the CPU time that all servers have used, in user mode and in the kernel.
-cpu_ticks() {
-    for file in "$dir"/server*.pid; do
-        cat "/proc/$(cat "$file")/stat"
-    done | awk '{ ticks += $14 + $15 } END { print ticks }'
-}
-
 # Print the time for which the machine's cores have been neither idle nor waiting
 # for a disk.
 machine_ticks() { awk '/^cpu / { print $2 + $3 + $4 + $7 + $8 + $9 }' /proc/stat; }
 
 # measure ROW MODE CONNECTIONS [SECONDS [THREADS]]: Run wrk once, and record the rate.
 # A thread of wrk talks to only one server, and all threads have equally many
-# connections. Six threads therefore load one, three or six servers evenly.
+# connections. Three threads therefore load one or three servers evenly.
 measure() {
-    ticks_before=$(cpu_ticks)
-    run_wrk "$2" "$3" "${4:-$DURATION}" "${5:-$(($3 == 1 ? 1 : 6))}"
-    ticks=$(($(cpu_ticks) - ticks_before))
+    run_wrk "$2" "$3" "${4:-$DURATION}" "${5:-$(($3 == 1 ? 1 : 3))}"
     record "$1" "$(figure rate)"
-}
-
-# record_cpu ROW: Record the microseconds per request of the latest `measure`.
-record_cpu() {
-    record "$1" "$(calculate "1e6 * $ticks / $(getconf CLK_TCK) / $(figure requests)")"
 }
 
 # Remove the nodes' logs from the page cache. They must have been synced.
