@@ -81,6 +81,8 @@ measure_small() {
     measure 'Reads/s' "${1-}read" 60
     measure 'Writes/s' "${1-}write" 60
     measure 'Writes/s, one client' "${1-}write" 1
+    measure '95% reads, hot keys: requests/s' "${1-}hot" 60
+    record '95% reads, hot keys: 99th percentile in ms' "$(figure '99th percentile in ms')"
 }
 
 # measure_estoraje 'N nodes'
