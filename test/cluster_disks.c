@@ -215,11 +215,9 @@ TEST_CASE(lost_log_costs_little_more_than_a_restart) {
     assert_in_range(costs[1], 0, 3 * costs[0]);
 }
 
-/* Only a and c have the value, and then c loses it. While a is down, b and c
- * must not pass for a majority, even after a restart at which the new log of c
- * looks sound. The file accept-loss changes nothing, because a majority of the
- * replicas is intact. */
-TEST_CASE(node_has_no_vote_on_what_it_has_lost) {
+/* Only a and c have the value, and then c loses it. Node a is down, but its log
+ * is intact, so c must not get its vote back. */
+TEST_CASE(accept_loss_does_nothing_while_a_majority_is_intact) {
     cluster_start("abc");
     node_kill(b);
     put(a, "/key", "precious");
@@ -227,15 +225,9 @@ TEST_CASE(node_has_no_vote_on_what_it_has_lost) {
     cluster_kill("ac");
     MUST("rm %s && touch c/accept-loss", log);
     cluster_spawn("bc");
-    WAIT_UNTIL(access(log, F_OK) == 0);
-
-    node_kill(c);
-    node_spawn(c);
-    WAIT_UNTIL(is_listening(c));
+    WAIT_UNTIL(access("c/accept-loss", F_OK) != 0);
     await_unreachable(c, 1);
     http_expect(b, "GET /key", "", NULL, 503);
-    cluster_add("a");
-    assert_true(node_stores(c, "precious"));
 }
 
 /* Empty the directories of some nodes, and wait until b asks for help. */

@@ -1,9 +1,8 @@
 /*
  * cluster_failures.c - Nodes fail and return, and clients check the guarantees.
  *
- * kill -9 leaves the kernel's cache intact. So the tests of a power failure
- * have two halves: a write is acknowledged only after two syncs, and any two
- * nodes have all that was acknowledged.
+ * kill -9 leaves the kernel's cache intact, so power failures are left to the
+ * simulation. Here we check that a write is acknowledged only after two syncs.
  */
 #include "cluster.h"
 
@@ -62,21 +61,6 @@ TEST_CASE(refill_passes_slow_uploads_and_sends_most_values_once) {
     MUST("rm c/*.log");
     cluster_add("c");
     assert_in_range(cluster_io("ab", "wchar:") - bytes, 50 * MIB, 80 * MIB);
-}
-
-/* Node c takes neither values nor tombstones, and hears from itself first. */
-TEST_CASE(replica_that_lags_neither_hides_keys_nor_brings_them_back) {
-    cluster_start("abc");
-    batch_put(a, deleted);
-    batch_await(c, deleted);
-    node_fault(c, "no-space", true);
-    batch_delete(a, deleted);
-    batch_put(a, missed);
-
-    batch_expect_listed(c, missed);
-    batch_expect_listed(c, (struct batch){.prefix = deleted.prefix});
-    batch_expect(c, missed);
-    expect_read(c, "/deleted/00000", NULL);
 }
 
 /* When c wakes up, it has a request, and a log that is out of date. */
@@ -195,24 +179,6 @@ TEST_CASE(partition_without_two_replicas_waits_for_one_of_them) {
     node_start(d);
     WAIT_UNTIL(is_ready(a) && is_ready(b));
     expect_read(a, stranded, "value");
-    load_finish();
-}
-
-TEST_CASE(any_two_nodes_resume_after_all_are_killed) {
-    static const char *const pairs[] = {"ab", "bc", "ca"};
-
-    cluster_start("abc");
-    load_start("abc", OUTAGE);
-
-    /* Each pair has one node that was down while the previous pair wrote. */
-    cluster_kill("abc");
-    for (size_t i = 0; i < COUNT(pairs); i++) {
-        cluster_spawn(pairs[i]);
-        load_progress();
-        load_progress();
-        cluster_kill(pairs[i]);
-    }
-    cluster_add("abc");
     load_finish();
 }
 

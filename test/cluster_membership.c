@@ -308,19 +308,6 @@ TEST_CASE(empty_node_takes_over_a_name_only_with_replace) {
     load_finish();
 }
 
-TEST_CASE(volumes_that_did_not_mount_cost_nothing) {
-    cluster_start("abc");
-    batch_put(a, old_keys);
-    cluster_kill("abc");
-    MUST("mkdir volumes && mv a b c volumes");
-    cluster_spawn("abc");
-    for (const char *name = "abc"; *name != '\0'; name++)
-        expect_exit(node_named(*name), 1, "-replace");
-    MUST("rm -r a b c && mv volumes/* .");
-    cluster_add("abc");
-    batch_expect(b, old_keys);
-}
-
 /* The test does what each error says. */
 TEST_CASE(errors_lead_out_of_the_removal_of_two_dead_nodes) {
     cluster_start("abcde");

@@ -50,7 +50,7 @@ test-sim:
 tools:
 	@test -e /proc/self/fd || { echo 'The tests need Linux with /proc.' \
 	    'In a chroot, run: mount -t proc proc /proc'; exit 1; }
-	@$(NEED) cmocka.h:libcmocka-dev etcd:etcd-server
+	@$(NEED) cmocka.h:libcmocka-dev 'etcd:etcd-server etcd-client'
 plain-server: | tools
 	@$(MAKE) -sq estoraje || { echo 'Compiling estoraje' && $(MAKE) -s estoraje; }
 
