@@ -1,5 +1,5 @@
 /*
- * cluster.h - etcd, a cluster of up to seven nodes, and a client that checks it.
+ * cluster.h - etcd, up to seven nodes, and a client that checks the cluster.
  *
  * The nodes are called a to g. A function that takes `names` works on the nodes
  * whose letters are in that string. A typical test reads like this:

@@ -141,12 +141,22 @@ TEST_CASE(two_full_disks_refuse_writes_until_keys_are_deleted) {
 /* The old nodes are full, so the move can end only if it sends them no value.
  * What they drop afterwards gives them room again. */
 TEST_CASE(join_needs_room_only_on_the_new_node) {
-    struct batch stored = {"/stored/", 320, MIB / 8};
+    struct batch stored = {"/stored/", 320, MIB / 4};
 
-    cluster_start_on_small_disks("abcdef");
+    /* With these names, placing all partitions anew would need full nodes. */
+    cluster_create();
+    for (char name = 'a'; name <= 'g'; name++) {
+        node_named(name)->name = text("node%d", name - 'a' + 1);
+        disk_create(node_named(name), 128);
+    }
+    cluster_add("abcdef");
     batch_put(a, stored);
-    for (const char *name = "abcdef"; *name != '\0'; name++)
-        disk_fill(node_named(*name), 65);
+
+    /* The disks fill one by one, so some keys reach only two replicas. */
+    for (char name = 'a'; name <= 'f'; name++) {
+        disk_fill(node_named(name), 64);
+        http_many(a, text("PUT /after-%c/", name), "", "value", 200);
+    }
     http_expect(a, "PUT /more", "", "1", 507);
 
     cluster_add("g");
