@@ -408,10 +408,20 @@ done
 on 'b d' 'systemctl start estoraje'
 eventually is_healthy 'a b c d'
 
-step "Locking the door"
-on d "($(code 'userlist users')) >/run/users; $(code 'openssl req')"
+step "A reload with an unknown hostname does not close the door"
+on d "sed -i.good 's/10.0.0.[1-3]:/unknown.invalid:/' /etc/haproxy/haproxy.cfg"
+on d "$(code 'systemctl reload haproxy')"
+eventually grep -E 'Loading failure|Proxy estoraje stopped' /run/d/var/haproxy.log
+eventually curl -f $door/key1
+on d 'mv /etc/haproxy/haproxy.cfg.good /etc/haproxy/haproxy.cfg'
+
+step "Locking the door, with a # in each password"
+on d "($(code 'userlist users' | sed 's/base32/& | sed s,.,a#,/')) >/run/users"
+on d "$(code 'openssl req')"
 eventually curl -k https://$door
 cp /run/d/etc/haproxy/door.crt .
+run sh -c 'openssl x509 -in door.crt -noout -text >/run/certificate'
+run prints CA:FALSE grep -o 'CA:[A-Z]*' /run/certificate
 passwords=$(awk '$1 == "user" { print $2 "=" $4 }' /run/users)
 run prints "$(code 'try()' | sed -n 's/.*# //p')" sh -c "$passwords; $(code 'try()')"
 
