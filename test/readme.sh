@@ -12,7 +12,7 @@ cd "$(dirname "$0")/.." || exit 1
 
 if [ $$ != 1 ]; then
     .ops/need.sh --fetch curl etcd:etcd-server etcdctl:etcd-client jq wrk \
-        haproxy openssl ip:iproute2 promtool:prometheus || exit 1
+        bash haproxy openssl ip:iproute2 promtool:prometheus || exit 1
     isolate="unshare -rnmpf --kill-child --mount-proc"
     if ! error=$($isolate ip link set lo up 2>&1); then
         echo "This user cannot create namespaces ($error). Run the check as root."
@@ -198,18 +198,34 @@ case $1 in stop | restart)
 esac
 [ $1 = stop ] || [ -e $state.pid ] || supervise </dev/null >>$state.log 2>&1 &
 END
-ln -s /bin/true /run/bin/apt-get
-chmod +x /run/bin/systemctl
 
-host() { echo "10.0.0.$(echo "$1" | tr abcd 1234)"; }
+# These two stand in for ssh and scp. If /run/fault exists, ssh runs that script
+# after it has sent 07.log.
+cat >/run/bin/ssh <<'END'
+#!/bin/sh
+shift $(($# - 2))
+enter "$(echo "${1#root@10.0.0.}" | tr 1234 abcd)" "$2" >/run/sent || exit
+cat /run/sent 2>/dev/null # Like the real ssh, this hides a full disk.
+case $2 in *07.log) [ ! -e /run/fault ] || exec sh /run/fault ;; esac
+END
+cat >/run/bin/scp <<'END'
+#!/bin/sh
+exec cp $(echo "$@" | sed 's,root@10.0.0.1:,/run/a,')
+END
+
+# enter MACHINE COMMANDS
+cat >/run/bin/enter <<'END'
+#!/bin/sh
+HOME=/run/$1 exec unshare -m sh -ec 'for place in etc var usr/local/bin
+    do mount --rbind "$HOME/$place" "/$place"; done; eval "$0"' "$2"
+END
+chmod +x /run/bin/*
+ln -s /bin/true /run/bin/apt-get
+
+host() { echo "10.0.0.$(echo "$1" | tr abcde 12347)"; }
 
 # on MACHINES COMMANDS: Run shell commands on one machine after the other.
-on() {
-    for machine in $1; do
-        run env HOME="/run/$machine" unshare -m sh -ec 'for place in etc var usr/local/bin
-            do mount --rbind "$HOME/$place" "/$place"; done; eval "$0"' "$2"
-    done
-}
+on() { for machine in $1; do run enter "$machine" "$2"; done; }
 
 # set_up MACHINES: Install the program and start a node, as the guide says.
 set_up() {
@@ -239,7 +255,8 @@ is_healthy() {
 write_keys() { run curl -fsS --fail-early -d "$2" "$(host "$1"):8000/key[1-200]"; }
 has_keys() { prints 200 sh -c "curl -s -w '\n' '$(host "$1"):8000/key[1-200]' | grep -cx $2"; }
 
-for name in a b c d; do
+# The machine e keeps the backups.
+for name in a b c d e; do
     mkdir -p /run/$name/etc/default /run/$name/etc/systemd/system /run/$name/var \
         /run/$name/usr/local/bin
     cp -r /etc/alternatives /etc/hosts /run/$name/etc 2>/dev/null
@@ -261,11 +278,66 @@ step "An upgrade"
 on c "$(code 'make install') && $(code 'systemctl restart estoraje')"
 eventually is_healthy 'a b c'
 
-step "Adding a node, and removing it"
+step "Adding a node"
 set_up d
 eventually is_healthy 'a b c d'
 run has_keys d old
-on a "$(code '.partitions[]') | grep -x '31.log [a-d]'"
+
+backups=/run/e/var/backups
+mkdir $backups /run/e/etc/cron.d && mount -t tmpfs -o size=256m none $backups
+code calm_status >/run/back-up
+on e "$(code cron.d)"
+
+# backup_fails REASON: The script gives that reason, and leaves no file behind.
+backup_fails() {
+    on e '! bash /run/back-up 2>/run/reason'
+    run grep "$1" /run/reason
+    run prints '' ls -A $backups
+    rm -f /run/fault
+}
+
+step "A backup leaves nothing after a cut connection, damage, a full disk or a signal"
+echo 'exit 255' >/run/fault
+backup_fails 'cannot copy 07.log'
+echo "sed -i 1s/synced/broken/ $backups/*/07.log" >/run/fault
+backup_fails '07.log is corrupt'
+run mount --options-mode ignore -o remount,size=64k $backups
+backup_fails 'No space left'
+run mount --options-mode ignore -o remount,size=256m $backups
+echo 'echo $$ >/run/hung && exec sleep 600' >/run/fault
+enter e 'exec bash /run/back-up' &
+eventually test -s /run/hung
+kill $! && rm /run/fault
+eventually prints '' ls -A $backups
+eventually test ! -e "/proc/$(cat /run/hung)"
+
+step "Another node on port 8100 does not verify a backup"
+./estoraje -port 8100 -dataPath /run/leftover 2>/dev/null &
+eventually curl -fd value 127.0.0.1:8100/key
+backup_fails 'cannot listen'
+kill $! && wait $!
+
+step "A backup fails if a move begins and ends during a copy"
+cat >/run/fault <<'END'
+enter d 'systemctl stop estoraje && rm /var/lib/private/estoraje/*.log /var/estoraje.log &&
+    systemctl start estoraje'
+until grep -qs refilling /run/d/var/estoraje.log; do sleep 0.1; done
+while curl -s '10.0.0.[1-4]:8000/_cluster_status' | grep -q 'moving":true'; do sleep 0.1; done
+END
+backup_fails 'the view has changed'
+eventually is_healthy 'a b c d'
+
+step "Backing up four nodes, of which one is down and has missed writes"
+write_keys a stale
+on b 'systemctl stop estoraje'
+write_keys a old
+on e 'bash /run/back-up | grep "has 200 keys"'
+export backup=/run/backup
+run mv $backups/* $backup
+on b 'systemctl start estoraje'
+eventually is_healthy 'a b c d'
+
+step "Removing a node"
 on a "$(code 'df -h') && $(code 'curl -X DELETE')"
 eventually is_healthy 'a b c'
 eventually test ! -e /run/d/var/estoraje.pid
@@ -290,21 +362,26 @@ eventually grep 'is an old copy' /run/b/var/estoraje.log
 on b "$(code 'mv id.old')"
 eventually is_healthy 'a b c'
 
-step "Backing up and restoring"
-on a "backup=~/empty && mkdir ~/empty && ! ($(code '-port 8100'))"
-{ code calm_epoch && code '-port 8100'; } >/run/cron
-on a 'sh /run/cron'
-backup=$(echo /run/a/backup-*) && export backup
-on a "($(code '-port 8100')) | grep -x 200 && $(code '8000/?list') | grep -x 200"
+# backup_has COUNT: Open the backup as the guide says, and count its keys.
+backup_has() {
+    enter e "$(code 'ls $backup' | sed 's,estoraje,exec /usr/local/bin/&,')" >/run/opened 2>&1 &
+    eventually grep ' ready$' /run/opened
+    run prints "$1" sh -c "curl -s '127.0.0.1:8100/?list' | wc -l"
+    kill $! && wait $!
+    rm /run/opened
+}
+
+step "Restoring"
+backup_has 200
 write_keys a new
 on 'a b c' "$(code 'old=~')"
-on a "$(code 'del estoraje/view')"
+on e "$(code 'del estoraje/view')"
 eventually sh -c "$(code 'curl 10.0.0.1:8000/_ready') | grep 'two nodes'"
 on 'b c' "$(code 'systemctl start estoraje')"
 eventually is_healthy 'a b c'
 run has_keys c old
 
-step "The script for cron fails during a refill, which a full disk holds up"
+step "A backup fails during a refill, which a full disk holds up"
 on a 'systemctl stop estoraje'
 data=/run/a/var/lib/private/estoraje
 mv $data /run/data && mkdir $data && mount -t tmpfs -o size=32m none $data
@@ -312,14 +389,17 @@ rm /run/data/07.log && cp /run/data/* $data
 on a 'systemctl start estoraje'
 eventually sh -c 'curl -s 10.0.0.1:8000/_cluster_status | grep "moving.:true"'
 eventually prints ok curl -s 10.0.0.1:8000/_ready
-on a '! sh /run/cron'
+backup_fails 'data is moving'
 run mount --options-mode ignore -o remount,size=256m $data
 eventually is_healthy 'a b c'
 
-step "Salvaging a backup"
-on a "sed -i '3s/old/bad/' $backup/07.log && ! ($(code '-port 8100'))"
-on a "$(code 'touch $backup')"
-on a "($(code '-port 8100')) | grep -x 199"
+step "Salvaging one log in a directory of its own"
+keys=$(grep -ao 'key[0-9]*' $backup/07.log | sort -u)
+mkdir /run/salvage
+sed "s/ $(echo "$keys" | head -n 1) / damage /" $backup/07.log >/run/salvage/07.log
+backup=/run/salvage
+on e "$(code 'touch $backup')"
+backup_has $(($(echo "$keys" | wc -l) - 1))
 
 step "A lost view"
 on a 'systemctl stop etcd && rm -r /var/default.etcd && systemctl start etcd'
