@@ -237,7 +237,7 @@ set_up() {
 
 # replace MACHINES: Lose their disks, and start them again.
 replace() {
-    on "$1" 'systemctl stop estoraje && rm -r /var/lib/private/estoraje /var/estoraje.log'
+    on "$1" "systemctl stop estoraje && $(code '-type f -delete') && rm /var/estoraje.log"
     on "$1" "$(code '$/ -replace/')"
     for name in $1; do eventually grep refilling "/run/$name/var/estoraje.log"; done
     on "$1" "$(code 's/ -replace//')"
@@ -405,6 +405,7 @@ step "A lost view"
 on a 'systemctl stop etcd && rm -r /var/default.etcd && systemctl start etcd'
 eventually grep etcdctl /run/a/var/estoraje.log
 write_keys b new
+eventually prints 3 sh -c "($(code 'for node in')) | grep -c 'etcd.:false'"
 on a "$(code 'put estoraje/view')"
 eventually is_healthy 'a b c'
 
