@@ -476,17 +476,20 @@ eventually sh -c 'curl -s 10.0.0.1:8000/_nodes_discovery | grep false'
 signal KILL b
 eventually grep 'error: 502' /run/error
 
-# The first partition has a quorum without b and d, but some others have none.
+# We stop the node that lacks the first partition, and one that has it. So the
+# first partition keeps its quorum, but those that the two nodes share do not.
 step "A listing that breaks off looks broken"
 on d 'rm -r /var/lib/private/estoraje'
 set_up d
 eventually is_healthy 'a b c d'
-on 'b d' 'systemctl stop estoraje'
+pair=$(curl -s 10.0.0.1:8000/_cluster_status |
+    jq -r '([.nodes[].name] - .partitions[0])[0], .partitions[0][0]')
+on "$pair" 'systemctl stop estoraje'
 run prints '200 18' curl -so /dev/null -w '%{http_code} %{exitcode}' "$door/?list"
 for version in --http1.0 --http2-prior-knowledge; do
     run sh -c "! curl -f $version '$door/?list'"
 done
-on 'b d' 'systemctl start estoraje'
+on "$pair" 'systemctl start estoraje'
 eventually is_healthy 'a b c d'
 
 step "A reload with an unknown hostname does not close the door"
