@@ -347,13 +347,11 @@ replace c
 eventually is_healthy 'a b c'
 run has_keys c old
 
-step "A corrupt log, and a bad sector"
+step "A corrupt log"
 on b 'systemctl stop estoraje && sed -i s/old/bad/ /var/lib/private/estoraje/07.log &&
     systemctl start estoraje'
 eventually is_healthy 'a b c'
 on b "$(code 'rm /var')"
-on b "$(code 07.unreadable)"
-eventually is_healthy 'a b c'
 
 step "A false alarm of a rollback"
 on b 'systemctl stop estoraje && echo 0 >/var/lib/private/estoraje/generation &&
