@@ -51,7 +51,7 @@ TEST_CASE(directory_with_data_founds_a_cluster_but_joins_none) {
     expect_read(c, "/foreign", NULL);
 }
 
-/* Version 4.0 gave a standalone directory an id, as this one has. */
+/* The image has a directory with an id, which must not become a member's. */
 TEST_CASE(machines_from_one_image_become_different_members) {
     cluster_create();
     f->flags = "";

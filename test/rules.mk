@@ -27,8 +27,10 @@ NAMES    := $(CLUSTERS) $(filter-out $(CLUSTERS) floods soak,$(FOUND))
 PROGRAMS := $(FOUND:%=build/test/%)
 JOBS     ?= 6
 
+# Debian has etcdctl in a package of its own. Without it, some tests are skipped.
 test: ## Run the tests (or one program: make test-http ONLY='*chunk*')
 	@echo 'The tests take two to four minutes on two cores.'
+	@$(NEED) etcdctl:etcd-client 2>/dev/null || true
 	@$(MAKE) -s -j2 $(SERVER) $(SIM)/server.so $(SIM)/sim $(NAMES:%=build/test/%)
 	@export RESULTS=build/test/results && : >$$RESULTS; \
 	    $(MAKE) -s -j$(JOBS) --keep-going $(NAMES:%=test-%) test-sim; \
@@ -50,7 +52,7 @@ test-sim:
 tools:
 	@test -e /proc/self/fd || { echo 'The tests need Linux with /proc.' \
 	    'In a chroot, run: mount -t proc proc /proc'; exit 1; }
-	@$(NEED) cmocka.h:libcmocka-dev 'etcd:etcd-server etcd-client'
+	@$(NEED) cmocka.h:libcmocka-dev etcd:etcd-server
 plain-server: | tools
 	@$(MAKE) -sq estoraje || { echo 'Compiling estoraje' && $(MAKE) -s estoraje; }
 
