@@ -290,7 +290,7 @@ on e "$(code cron.d)"
 
 # backup_fails REASON: The script gives that reason, and leaves no file behind.
 backup_fails() {
-    on e '! bash /run/back-up 2>/run/reason'
+    on e '! timeout 120 bash /run/back-up 2>/run/reason'
     run grep "$1" /run/reason
     run prints '' ls -A $backups
     rm -f /run/fault
@@ -320,7 +320,7 @@ kill $! && wait $!
 step "A backup fails if a move begins and ends during a copy"
 cat >/run/fault <<'END'
 enter d 'systemctl stop estoraje && rm /var/lib/private/estoraje/*.log /var/estoraje.log &&
-    systemctl start estoraje'
+    systemctl start estoraje' >/dev/null 2>&1
 until grep -qs refilling /run/d/var/estoraje.log; do sleep 0.1; done
 while curl -s '10.0.0.[1-4]:8000/_cluster_status' | grep -q 'moving":true'; do sleep 0.1; done
 END
