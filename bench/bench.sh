@@ -331,10 +331,8 @@ measure_scaling() {
 
 case_scaling() {
     MAKEFLAGS='' make -s build/dilate.so
-    # shellcheck disable=SC3045 # Every sh on Linux has this option.
-    ulimit -n 4096 # wrk needs 1,536 connections, and the usual limit is 1,024.
     check_emulation
-    for size in 3 6 12 24; do
+    for size in 3 6 12; do
         begin "$size nodes"
         start_slowed $size
         fill 1000 $KIB
