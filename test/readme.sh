@@ -519,4 +519,4 @@ eventually grep 'Proxy estoraje stopped' /run/d/var/haproxy.log
 echo value >/run/pipe
 eventually grep '200 after 0 connects' /run/written
 
-step "The commands of both documents work"
+step "All steps have passed"
