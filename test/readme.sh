@@ -110,6 +110,11 @@ run make stop
 run all_have_stopped
 run make start
 run prints hello curl -s localhost:8003/greeting
+
+step "The README's example of a log also works if the reader keeps the fourth node"
+run sh -c "$(grep -o 'grep -a .*' /run/session) | grep -x hello"
+
+step "make status shows a node that has been killed"
 run curl -fX DELETE localhost:8000/_nodes/delete/node4
 run make start
 kill -9 "$(cat data/node3.pid)"
