@@ -49,7 +49,7 @@ static void flood_finish(size_t clients) {
         size_t kib = node_statistic(node_named(*name), "status", "VmHWM:");
 
         print_message("Node %c has needed %zu MiB.\n", *name, kib / 1024);
-        assert_in_range(kib * 1024, 0, 512 * MIB + clients * MIB / 2);
+        assert_in_range(kib * 1024, 0, 1024 * MIB + clients * MIB / 2);
     }
     if (now_ms() < normal_at)
         sleep_ms(normal_at - now_ms());

@@ -136,6 +136,123 @@ TEST_CASE(upload_may_wait_for_its_turn_while_other_requests_pass) {
     expect_noise(http(node, "GET /key", "", NULL), VALUE_MAX);
 }
 
+/* ---- Slow clients */
+
+enum transfer { UPLOAD, CHUNKED_UPLOAD, DOWNLOAD, TRANSFERS };
+
+/* Return a client that has begun to transfer 16 MiB, and then pauses. */
+static FILE *transfer_begin(const struct node *node, enum transfer kind) {
+    if (kind == DOWNLOAD)
+        return http_start(node, "GET /large", "", NULL);
+    if (kind == UPLOAD)
+        return http_start(node, "PUT /key", "Content-Length: 16777216\r\n",
+                          NULL);
+
+    FILE *client = http_start(node, "PUT /key", CHUNKED, NULL);
+    http_print(client, "1000000\r\n");
+    return client;
+}
+
+static void transfer_finish(FILE *client, enum transfer kind) {
+    if (kind == DOWNLOAD) {
+        expect_noise(http_finish(client), VALUE_MAX);
+        return;
+    }
+    assert_true(http_write(client, noise, VALUE_MAX));
+    if (kind == CHUNKED_UPLOAD)
+        http_print(client, "\r\n0\r\n\r\n");
+    assert_int_equal(http_finish(client).status, 200);
+}
+
+/* There is a round for each kind, and one for a mix. Nothing times out, so
+ * whoever had to wait for one of these clients would wait for ever. */
+TEST_CASE(twenty_five_slow_transfers_hold_up_nobody) {
+    enum { CLIENTS = 25, MIX = TRANSFERS };
+    struct node *node = node_run_without_timeouts("");
+    enum transfer kinds[CLIENTS];
+    FILE *clients[CLIENTS];
+
+    assert_int_equal(upload(node, "PUT /large", VALUE_MAX), 200);
+    for (unsigned round = 0; round <= MIX; round++) {
+        for (unsigned i = 0; i < CLIENTS; i++) {
+            kinds[i] = round == MIX ? i % TRANSFERS : round;
+            clients[i] = transfer_begin(node, kinds[i]);
+            if (kinds[i] == DOWNLOAD)
+                assert_true(http_has_input(clients[i], PATIENCE_MS));
+        }
+        assert_int_equal(upload(node, "PUT /other", MIB), 200);
+        expect_noise(http(node, "GET /other", "", NULL), MIB);
+        transfer_finish(clients[CLIENTS - 1], kinds[CLIENTS - 1]);
+        for (int i = 0; i < CLIENTS - 1; i++)
+            fclose(clients[i]);
+    }
+}
+
+/* These uploads take all the memory for transfers. */
+TEST_CASE(upload_that_has_arrived_does_not_wait_for_slow_ones) {
+    struct node *node = node_run_without_timeouts("");
+    FILE *uploads[40];
+
+    for (size_t i = 0; i < COUNT(uploads); i++) {
+        uploads[i] = transfer_begin(node, UPLOAD);
+        http_expect(node, "GET /_health", "", NULL, 200);
+    }
+    transfer_finish(uploads[0], UPLOAD);
+    for (size_t i = 1; i < COUNT(uploads); i++)
+        fclose(uploads[i]);
+}
+
+/* The readers want more memory than there is. Whenever one has got its value,
+ * it asks again. The upload must get through before all have had a turn. */
+TEST_CASE(clients_that_keep_reading_do_not_lock_uploads_out) {
+    enum { READERS = 60, AT_ONCE = 34 };
+    struct node *node = node_run_without_timeouts("");
+    FILE *readers[READERS];
+
+    assert_int_equal(upload(node, "PUT /large", VALUE_MAX), 200);
+    for (int i = 0; i < READERS; i++) {
+        readers[i] = transfer_begin(node, DOWNLOAD);
+        if (i < AT_ONCE)
+            assert_true(http_has_input(readers[i], PATIENCE_MS));
+    }
+    FILE *writer = http_start(node, "PUT /key", "", repeated('v', 300000));
+    for (int i = 0; !http_has_input(writer, 200); i++) {
+        EXPECT(i < AT_ONCE, "the upload is still waiting");
+        expect_noise(http_receive(readers[i], false), VALUE_MAX);
+        http_send(readers[i], "GET /large", "", NULL, 0);
+    }
+    assert_int_equal(http_finish(writer).status, 200);
+    for (int i = 0; i < READERS; i++)
+        fclose(readers[i]);
+}
+
+/* Four uploads keep the disk busy, so the other two wait for their turns. */
+TEST_CASE(waiting_upload_gets_503_if_its_client_goes_or_the_node_stops) {
+    struct node *node = node_run_without_timeouts("");
+    const char *value = repeated('v', VALUE_MAX);
+    FILE *writers[4];
+
+    node_fault(node, "hanging-sync", true);
+    for (size_t i = 0; i < COUNT(writers); i++)
+        writers[i] = http_start(node, text("PUT /%zu", i), "", value);
+    WAIT_UNTIL(node_metric(node, "keys") == 4);
+    FILE *abandoned = http_start(node, "PUT /refused", "", value);
+    FILE *patient = http_start(node, "PUT /refused", "", value);
+
+    shutdown(fileno(abandoned), SHUT_WR);
+    assert_int_equal(http_finish(abandoned).status, 503);
+    assert_false(http_has_input(patient, 300));
+    kill(node->pid, SIGTERM);
+    assert_int_equal(http_finish(patient).status, 503);
+
+    node_fault(node, "hanging-sync", false);
+    for (size_t i = 0; i < COUNT(writers); i++)
+        assert_int_equal(http_finish(writers[i]).status, 200);
+    expect_exit(node, 0, "stopped");
+    node_start(node);
+    expect_read(node, "/refused", NULL);
+}
+
 /* These values are not large, but their buffers are. */
 TEST_CASE(slow_uploads_of_almost_large_values_hold_up_no_read) {
     struct node *node = node_run("");
@@ -149,6 +266,8 @@ TEST_CASE(slow_uploads_of_almost_large_values_hold_up_no_read) {
     for (size_t i = 0; i < COUNT(uploads); i++)
         fclose(uploads[i]);
 }
+
+/* ---- Slow disks, and crowds */
 
 TEST_CASE(write_that_cannot_be_synced_fails_after_five_seconds) {
     struct node *node = node_run("");
