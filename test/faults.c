@@ -23,7 +23,9 @@
  *                      to drop the cache of descriptor N
  *
  * A call that hangs creates the file $FAULTS.NAME.met. If $KILL_AT is N, the
- * node gets SIGKILL just before its Nth write, sync, rename or unlink.
+ * node gets SIGKILL just before its Nth write, sync, rename or unlink. If
+ * $UNREADABLE is set, the first read that finds this text fails with EIO. A
+ * read from offset 0 is spared, since it is meant for the header.
  *
  * For pass_time(), both clocks of every node are ahead by one second for each
  * byte of the file $SANDBOX/time-passed.
@@ -41,6 +43,7 @@
 #include <stdbool.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 #include <sys/stat.h>
 #include <time.h>
 #include <unistd.h>
@@ -178,11 +181,19 @@ ssize_t pwrite64(int fd, const void *data, size_t len, off64_t offset) {
 }
 
 ssize_t pread64(int fd, void *data, size_t len, off64_t offset) {
+    const char *unreadable = getenv("UNREADABLE");
+    static bool has_failed;
+
     if (is_on("failing-read"))
         return failure(EIO);
     hang_if("hanging-read");
     trace_add("r");
-    return REAL(pread64)(fd, data, len, offset);
+
+    ssize_t count = REAL(pread64)(fd, data, len, offset);
+    if (unreadable == NULL || has_failed || offset == 0 || count <= 0)
+        return count;
+    has_failed = memmem(data, (size_t)count, unreadable, strlen(unreadable));
+    return has_failed ? failure(EIO) : count;
 }
 
 /* ---- The clocks */
