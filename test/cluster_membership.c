@@ -180,9 +180,9 @@ static void watch(const struct node *node) {
 
 /* Expect that a node exits with 0, and does so again at its next start. */
 static void expect_dismissal(struct node *node) {
-    assert_int_equal(node_wait(node), 0);
+    expect_exit(node, 0, "removed from the cluster");
     node_spawn(node);
-    assert_int_equal(node_wait(node), 0);
+    expect_exit(node, 0, "removed from the cluster");
 }
 
 /* In the end, the keys are only on nodes that were not there at first. */
