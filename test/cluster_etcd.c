@@ -305,19 +305,30 @@ TEST_CASE(view_of_another_cluster_is_left_alone) {
     assert_string_equal(etcdctl(GET_VIEW), view);
 }
 
-TEST_CASE(view_of_another_version_is_refused_as_that) {
-    const char *const cases[][2] = {
-        {"estoraje 4 and so on", "version 4 of estoraje; back"},
-        {"estoraje 6 and so on", "later version"},
-        {"estoraje 40 and so on", "later version"}};
+/* An operator who was told of corruption would throw away intact data. */
+TEST_CASE(view_or_log_of_another_version_is_refused_as_that) {
+    const char *const files[][2] = {{"view", "estoraje 4 and so on"},
+                                    {"view", "estoraje 6 and so on"},
+                                    {"view", "estoraje 50 and so on"},
+                                    {"07.log", "estoraje 6 and so on"}};
+    const char *advice = "run that version, or see \"Versions\"";
 
     cluster_create();
-    for (size_t i = 0; i < COUNT(cases); i++) {
-        etcdctl(text("put estoraje/view '%s'", cases[i][0]));
+    for (size_t i = 0; i < COUNT(files); i++) {
+        const char *name = files[i][0], *contents = files[i][1];
+
+        MUST(
+            "mkdir a && touch a/accept-loss && echo %s >a/%s && cp -R a before",
+            contents, name);
         node_spawn(a);
-        expect_exit(a, 1, cases[i][1]);
-        assert_int_equal(node_logged(a, ADVICE), 0);
-        assert_string_equal(etcdctl(GET_VIEW), text("%s\n", cases[i][0]));
+        expect_exit(a, 1, advice);
+        MUST("diff -r a before && rm -r a before");
+
+        etcdctl(text("put estoraje/view '%s'", contents));
+        node_spawn(b);
+        expect_exit(b, 1, advice);
+        assert_int_equal(node_logged(b, ADVICE), 0);
+        assert_string_equal(etcdctl(GET_VIEW), text("%s\n", contents));
     }
 }
 

@@ -137,11 +137,11 @@ cd /run/renamed || exit 1
 run make stop
 run all_have_stopped
 
-step "make start says what to do with the data of version 4"
-sed -i '1s/^estoraje 5/estoraje 4/' data/node?/view
-run sh -c 'make start 2>&1 | grep "is from version 4 of estoraje; back"'
+step "make start shows why a node refuses its directory"
+sed -i '1s/cluster/damaged/' data/node?/view
+run sh -c 'make start 2>&1 | grep "view is corrupt"'
 run all_have_stopped
-sed -i '1s/^estoraje 4/estoraje 5/' data/node?/view
+sed -i '1s/damaged/cluster/' data/node?/view
 
 step "make start and make stop, after data/ has been deleted"
 run make start PORT=8010
