@@ -276,7 +276,7 @@ case_join() {
     begin 'estoraje, 3 nodes'
     start_estoraje 2
     fill 1024 $MIB
-    bench/slowdisk.sh "$dir/disk" 2000
+    test/support/slowdisk.sh "$dir/disk" 2000
     ln -s disk "$dir/server3"
     timed start_nodes 3 3
     record "MB/s of a join, on a disk of ${DISK_RATE:-60} MB/s" \

@@ -3,7 +3,7 @@
 # ---- Tests with real nodes.
 
 SANITIZE = -O1 -fsanitize=address,undefined -fno-sanitize-recover=all
-HEADERS  = $(wildcard test/*.h) ring.h
+HEADERS  = $(wildcard test/support/*.h) ring.h
 ANNOUNCE = mkdir -p $(@D) && echo 'Compiling $@'
 
 # A fetched libcmocka.so is a broken link if the system has the library itself.
@@ -20,12 +20,12 @@ IS_OURS = $(filter file,$(origin ESTORAJE))
 SERVER  = $(if $(IS_OURS),$(SANITIZED))
 PLAIN   = $(if $(IS_OURS),estoraje,$(ESTORAJE))
 
-# Each file with a test is a program. The slow ones come first.
-FOUND    := $(basename $(notdir $(shell grep -l '^TEST_CASE' test/*.c)))
-CLUSTERS := $(filter cluster_%,$(FOUND))
-NAMES    := $(CLUSTERS) $(filter-out $(CLUSTERS) floods soak,$(FOUND))
-PROGRAMS := $(FOUND:%=build/test/%)
-JOBS     ?= 6
+# Each C file in node/ and cluster/ is a program: node/http.c is called http, and
+# cluster/etcd.c is called cluster_etcd. `make test` starts the slow ones first.
+NODE_TESTS    := $(patsubst test/node/%.c,%,$(wildcard test/node/*.c))
+CLUSTER_TESTS := $(patsubst test/cluster/%.c,cluster_%,$(wildcard test/cluster/*.c))
+NAMES         := $(filter-out %_floods %_soak,$(CLUSTER_TESTS)) $(NODE_TESTS)
+JOBS          ?= 6
 
 # Debian has etcdctl in a package of its own. Without it, some tests are skipped.
 test: ## Run the tests (or one program: make test-http ONLY='*chunk*')
@@ -34,16 +34,16 @@ test: ## Run the tests (or one program: make test-http ONLY='*chunk*')
 	@$(MAKE) -s -j2 $(SERVER) $(SIM)/server.so $(SIM)/sim $(NAMES:%=build/test/%)
 	@export RESULTS=build/test/results && : >$$RESULTS; \
 	    $(MAKE) -s -j$(JOBS) --keep-going $(NAMES:%=test-%) test-sim; \
-	    test/run.sh --totals $$?
+	    test/support/run.sh --totals $$?
 test-%: build/test/% $(SERVER)
-	@ESTORAJE='$(ESTORAJE)' test/run.sh $<
-test-floods: build/test/floods build/test/cluster_network plain-server
+	@ESTORAJE='$(ESTORAJE)' test/support/run.sh $<
+test-floods: build/test/cluster_floods build/test/cluster_network plain-server
 	@$(NEED) wrk
 	@echo 'The floods take about two minutes.'
-	@ESTORAJE='$(PLAIN)' test/run.sh $<
-	@ESTORAJE='$(PLAIN)' IS_FLOOD=1 ONLY='busy_link*' test/run.sh build/test/cluster_network
-soak: build/test/soak plain-server
-	@ESTORAJE='$(PLAIN)' test/soak.sh
+	@ESTORAJE='$(PLAIN)' test/support/run.sh $<
+	@ESTORAJE='$(PLAIN)' IS_FLOOD=1 ONLY='busy_link*' test/support/run.sh build/test/cluster_network
+soak: build/test/cluster_soak plain-server
+	@ESTORAJE='$(PLAIN)' test/cluster/soak.sh
 test-sim:
 	@mkdir -p build && RUNS=300 $(MAKE) -s stories sim >build/sim.log 2>&1 \
 	    && echo 'The stories and 300 simulation runs passed.' || ! cat build/sim.log
@@ -56,19 +56,24 @@ tools:
 plain-server: | tools
 	@$(MAKE) -sq estoraje || { echo 'Compiling estoraje' && $(MAKE) -s estoraje; }
 
-$(PROGRAMS): build/%: %.c build/test/harness.o build/ring.o build/faults.so
-	@$(ANNOUNCE) && $(COMPILE) $(CMOCKA_H) -O0 -o $@ $(filter %.c %.o,$^) $(CMOCKA)
-$(addprefix build/test/,$(CLUSTERS) floods soak): build/test/cluster.o
+HARNESS   = build/test/support/harness.o build/ring.o build/faults.so
+LINK_TEST = $(COMPILE) $(CMOCKA_H) -O0 -o $@ $(filter %.c %.o,$^) $(CMOCKA)
+
+$(NODE_TESTS:%=build/test/%): build/test/%: test/node/%.c $(HARNESS)
+	@$(ANNOUNCE) && $(LINK_TEST)
+$(CLUSTER_TESTS:%=build/test/%): build/test/cluster_%: test/cluster/%.c $(HARNESS) \
+    build/test/support/cluster.o
+	@$(ANNOUNCE) && $(LINK_TEST)
 build/%.o: %.c $(HEADERS) | tools
 	@$(ANNOUNCE) && $(COMPILE) $(CMOCKA_H) -O0 -c -o $@ $<
-build/faults.so: test/faults.c | tools
+build/faults.so: test/support/faults.c | tools
 	@$(ANNOUNCE) && $(COMPILE) -shared -fPIC -o $@ $< -ldl
 $(SANITIZED): $(PROGRAM) | tools
 	@$(ANNOUNCE) && $(COMPILE) $(SANITIZE) -o $@ estoraje.c ring.c
 build/test/cluster_membership: | build/other-ring
-build/other-ring: $(PROGRAM) test/other_ring.c | tools
-	@$(ANNOUNCE) && $(COMPILE) -O0 -o $@ estoraje.c test/other_ring.c
-build/slowdisk: bench/slowdisk.c
+build/other-ring: $(PROGRAM) test/support/other_ring.c | tools
+	@$(ANNOUNCE) && $(COMPILE) -O0 -o $@ estoraje.c test/support/other_ring.c
+build/slowdisk: test/support/slowdisk.c
 	@CC='$(CC)' .ops/need.sh fuse3/fuse_opt.h:libfuse3-dev mkfs.ext4:e2fsprogs
 	mkdir -p build && $(COMPILE) -o $@ $< -lfuse3
 .PHONY: test test-floods test-sim soak tools plain-server
@@ -101,10 +106,10 @@ $(SIM)/server.so: $(PROGRAM) test/sim/server.[ch] test/sim/build.sh
 # ---- Other checks.
 
 test-readme: estoraje
-	@test/readme.sh
+	@test/ops/guide.sh
 check: ## Check the warnings and the formatting
 check check-portable:
-	@FLAGS='$(ALWAYS)' test/check.sh $@
+	@FLAGS='$(ALWAYS)' test/support/check.sh $@
 .PHONY: test-readme check check-portable
 
 # ---- Fuzzing. build/fuzz-NAME keeps a target's inputs from run to run.
@@ -122,9 +127,9 @@ fuzz-%: build/fuzzer
 
 # Only the server's branches guide the fuzzer. fuzz.h leaves some of its
 # variables unused, so we turn the warnings off for it.
-build/fuzzer: test/fuzz.c test/fuzz.h $(PROGRAM)
+build/fuzzer: test/fuzz/fuzz.c test/fuzz/fuzz.h $(PROGRAM)
 	@CC=clang .ops/need.sh clang sanitizer/asan_interface.h:libclang-rt-dev
-	@$(ANNOUNCE) && $(FUZZ_CC) -fsanitize=fuzzer-no-link -w -DIS_SERVER -include test/fuzz.h \
+	@$(ANNOUNCE) && $(FUZZ_CC) -fsanitize=fuzzer-no-link -w -DIS_SERVER -include test/fuzz/fuzz.h \
 	    -fno-zero-initialized-in-bss -c -o $@-server.o estoraje.c
 	@$(FUZZ_CC) -c -o $@.o $< && $(FUZZ_CC) -fsanitize=fuzzer -o $@ $@.o $@-server.o
 .PHONY: fuzz

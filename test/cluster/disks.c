@@ -1,7 +1,7 @@
 /*
- * cluster_disks.c - Bad disks, lost logs, and backups.
+ * disks.c - Bad disks, lost logs, and backups.
  */
-#include "cluster.h"
+#include "../support/cluster.h"
 
 static const struct batch old_keys = {"/old/", 100, 100};
 

@@ -1,9 +1,9 @@
 /*
- * cluster_etcd.c - etcd fails, forgets, or is not what the nodes expect.
+ * etcd.c - etcd fails, forgets, or is not what the nodes expect.
  *
  * Requests never touch etcd, so clients must notice none of this.
  */
-#include "cluster.h"
+#include "../support/cluster.h"
 
 #include <sys/socket.h>
 

@@ -1,10 +1,10 @@
 /*
- * cluster_failures.c - Nodes fail and return, and clients check the guarantees.
+ * failures.c - Nodes fail and return, and clients check the guarantees.
  *
  * kill -9 leaves the kernel's cache intact, so power failures are left to the
  * simulation. Here we check that a write is acknowledged only after two syncs.
  */
-#include "cluster.h"
+#include "../support/cluster.h"
 
 static const struct batch deleted = {"/deleted/", 50, 100};
 static const struct batch missed = {"/missed/", 50, 100};

@@ -8,7 +8,7 @@
  * A flood keeps two cores busy, so `make test-floods` runs this program alone.
  * It uses a server without sanitizers, which is far faster and far smaller.
  */
-#include "cluster.h"
+#include "../support/cluster.h"
 
 #include <sys/socket.h>
 

@@ -1,7 +1,7 @@
 /*
- * cluster_membership.c - Nodes found a cluster, join it, move and leave it.
+ * membership.c - Nodes found a cluster, join it, move and leave it.
  */
-#include "cluster.h"
+#include "../support/cluster.h"
 
 static const struct batch old_keys = {"/old/", 100, 100};
 

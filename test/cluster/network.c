@@ -1,12 +1,12 @@
 /*
- * cluster_network.c - Broken links, and addresses.
+ * network.c - Broken links, and addresses.
  *
  * This program runs as root of a user namespace of its own, so it needs Linux
  * but no privileges. Each node is on a "machine", which is a network namespace
  * with one cable to a router. etcd and the clients are on that router, where
  * nft drops or rejects packets.
  */
-#include "cluster.h"
+#include "../support/cluster.h"
 
 #define ROUTER "10.0.0.1"
 

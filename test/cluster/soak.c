@@ -13,7 +13,7 @@
  * A wrong answer ends the run at once. An error that the contract does not
  * allow fails it at the end, so that the report is complete.
  */
-#include "cluster.h"
+#include "../support/cluster.h"
 
 #include <pthread.h>
 #include <sys/param.h>

@@ -14,7 +14,7 @@
 # settings. Together, the disks take up to ten times SOAK_MB. What the nodes
 # have logged is kept in build/soak-logs.
 set -eu
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 export SOAK_MINUTES="${SOAK_MINUTES:-60}" SOAK_MB="${SOAK_MB:-5000}"
 export SOAK_ROUNDS="${SOAK_ROUNDS:-3}"
 
@@ -31,7 +31,7 @@ trap 'exit 1' HUP INT PIPE TERM
 
 # A log is compacted when half of it is garbage, and a node keeps a reserve.
 for name in a b c d; do
-    if ! bench/slowdisk.sh "$dir/disk-$name" $((SOAK_MB * 22 / 10 + 1200)); then
+    if ! test/support/slowdisk.sh "$dir/disk-$name" $((SOAK_MB * 22 / 10 + 1200)); then
         echo 'The nodes use an ordinary directory instead.'
         break
     fi
@@ -40,4 +40,4 @@ mkdir -p "$dir/disk-a" "$dir/disk-b" "$dir/disk-c" "$dir/disk-d"
 
 rm -rf build/soak-logs
 mkdir build/soak-logs
-DISKS=$dir TMPDIR=$PWD/build/soak-logs KEEP=1 build/test/soak
+DISKS=$dir TMPDIR=$PWD/build/soak-logs KEEP=1 build/test/cluster_soak

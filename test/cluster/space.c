@@ -1,9 +1,9 @@
 /*
- * cluster_space.c - Full disks, space that comes back, and idle clusters.
+ * space.c - Full disks, space that comes back, and idle clusters.
  *
  * These events take minutes, so the tests let the nodes' clocks run fast.
  */
-#include "cluster.h"
+#include "../support/cluster.h"
 
 #define MINUTE 60
 

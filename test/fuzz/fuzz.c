@@ -29,7 +29,7 @@
 #include <string.h>
 #include <sys/mman.h>
 
-#include "../ring.c"
+#include "../../ring.c"
 
 #define COUNT(array) (sizeof(array) / sizeof((array)[0]))
 

@@ -23,7 +23,7 @@
 /* With two partitions, a node starts quickly, and half of all keys belong in
  * the log that we fuzz. ring_place() is declared again for that number. */
 #define ring_place ring_place_unused
-#include "../ring.h"
+#include "../../ring.h"
 #undef ring_place
 #undef PARTITIONS
 #define PARTITIONS 2

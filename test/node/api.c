@@ -4,7 +4,7 @@
  *
  * Most tests are a table of requests, each with the response that it must get.
  */
-#include "harness.h"
+#include "../support/harness.h"
 
 /* In a table, TAG stands for the latest write's ETag, without its quotes. */
 #define ETAG                "\"TAG\""

@@ -5,13 +5,13 @@
  * So if one of these tests fails, change the server and not the example. Node a
  * is real, and the test plays node b. placement.c pins the hash.
  */
-#include "harness.h"
+#include "../support/harness.h"
 
 #include <fnmatch.h>
 #include <sys/socket.h>
 #include <time.h>
 
-#include "../ring.h"
+#include "../../ring.h"
 
 #define HEADER "estoraje 4 partition 03 synced 000000000000011d 87e258d9\n"
 #define VALUE                                                       \

@@ -5,7 +5,7 @@
  * one request inside another. The node therefore rejects whatever could be read
  * in two ways, and then closes the connection.
  */
-#include "harness.h"
+#include "../support/harness.h"
 
 #include <sys/socket.h>
 

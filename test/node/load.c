@@ -4,7 +4,7 @@
  * A node holds a value in memory while it travels. No number of clients may
  * make that memory grow without bound, or keep small values from being served.
  */
-#include "harness.h"
+#include "../support/harness.h"
 
 #include <sys/socket.h>
 

@@ -1,11 +1,11 @@
 /*
  * placement.c - What ring.h promises, checked for random series of changes.
  */
-#include "harness.h"
+#include "../support/harness.h"
 
 #include <sys/param.h>
 
-#include "../ring.h"
+#include "../../ring.h"
 
 static const char *names[NODES_MAX];
 static node_set nodes, replicas[PARTITIONS];

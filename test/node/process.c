@@ -2,7 +2,7 @@
  * process.c - A node as a process: its command line, its log lines, the
  * environment that it is started in, and how it stops.
  */
-#include "harness.h"
+#include "../support/harness.h"
 
 #include <fcntl.h>
 #include <sys/stat.h>

@@ -1,7 +1,7 @@
 /*
  * space.c - Compaction, tombstones, and disks that fill up.
  */
-#include "harness.h"
+#include "../support/harness.h"
 
 /* Return the size of all files in the directory of node "a". */
 static size_t directory_bytes(void) {

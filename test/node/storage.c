@@ -5,7 +5,7 @@
  * a key that it has stored. The tests know the names of the files, but little
  * about their format: they find a key's log by searching for its value.
  */
-#include "harness.h"
+#include "../support/harness.h"
 
 /* The log that holds "key". */
 static const char *path;

@@ -8,7 +8,7 @@
 #
 # shellcheck disable=SC2016 # Quoted commands are expanded where they run.
 set -u
-cd "$(dirname "$0")/.." || exit 1
+cd "$(dirname "$0")/../.." || exit 1
 
 if [ $$ != 1 ]; then
     .ops/need.sh --fetch curl etcd:etcd-server etcdctl:etcd-client jq wrk \
@@ -19,7 +19,7 @@ if [ $$ != 1 ]; then
         exit 1
     fi
     exec $isolate env -i PATH="/run/bin:$PATH" LD_LIBRARY_PATH="${LD_LIBRARY_PATH-}" \
-        HOME=/run TMPDIR=/run test/readme.sh
+        HOME=/run TMPDIR=/run test/ops/guide.sh
 fi
 trap 'exit 1' INT TERM
 

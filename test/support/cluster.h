@@ -14,7 +14,7 @@
 
 #include "harness.h"
 
-#include "../ring.h"
+#include "../../ring.h"
 
 /* A request that should not succeed is watched for this long. */
 #define MOMENT_MS 1000

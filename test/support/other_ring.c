@@ -3,7 +3,7 @@
  * the old one, and deals the replicas out like cards.
  */
 #define ring_place unused_ring_place
-#include "../ring.c"
+#include "../../ring.c"
 #undef ring_place
 
 void ring_place(const char *const names[NODES_MAX],

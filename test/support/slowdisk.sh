@@ -1,7 +1,7 @@
 #!/bin/sh
 # Mount an empty ext4 file system that is on a slow block device.
 #
-# Usage: bench/slowdisk.sh DIRECTORY MEGABYTES
+# Usage: test/support/slowdisk.sh DIRECTORY MEGABYTES
 #
 #   DISK_RATE      the MB/s of reads and writes together; the default is 60
 #   DISK_FLUSH_MS  the time that a flush takes; the default is 2
@@ -14,7 +14,7 @@
 # prints the reason in one line and exits with status 1.
 set -eu
 PATH=$PATH:/usr/sbin:/sbin
-project=$(dirname "$0")/..
+project=$(dirname "$0")/../..
 
 fail() {
     echo "cannot create a slow disk: $1" >&2
