@@ -103,14 +103,21 @@ $(SIM)/server.so: $(PROGRAM) test/sim/server.[ch] test/sim/build.sh
 	@$(ANNOUNCE) && CC='$(CC)' test/sim/build.sh estoraje.c $(@D) -O2 -g $(SIM_CHECKS)
 .PHONY: story stories counterexample sim mutants test-counterexample
 
-# ---- Other checks.
+# ---- The commands in our documents. Each script in ops/ is a suite.
 
-test-readme: estoraje
-	@test/ops/guide.sh
+OPS_TARGETS := $(patsubst test/ops/%.sh,test-%,$(wildcard test/ops/*.sh))
+
+test-ops: $(OPS_TARGETS) ## Try the README and the guide (or one suite: make test-door)
+$(OPS_TARGETS): test-%: plain-server
+	@test/ops/$*.sh
+.PHONY: test-ops $(OPS_TARGETS)
+
+# ---- Static checks.
+
 check: ## Check the warnings and the formatting
 check check-portable:
 	@FLAGS='$(ALWAYS)' test/support/check.sh $@
-.PHONY: test-readme check check-portable
+.PHONY: check check-portable
 
 # ---- Fuzzing. build/fuzz-NAME keeps a target's inputs from run to run.
 

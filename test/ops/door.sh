@@ -1,0 +1,108 @@
+#!/bin/sh
+# make test-door: Put HAProxy in front of the nodes, and lock it, as the guide says.
+NEEDS='haproxy openssl'
+. test/support/machines.sh
+
+# HAProxy runs on d, but at an address of its own.
+door=10.0.0.5:8000
+ip address add 10.0.0.5 dev lo && mkdir /run/d/etc/haproxy
+sed -i "s/bind :8000/bind $door/" .ops/haproxy.cfg
+
+status() { curl --no-progress-meter -o /dev/null -w '%{http_code}\n' "$@"; }
+signal() { kill "-$1" "$(cat "/run/$2/var/estoraje.pid")"; }
+has_lines() { prints "$1" grep -c . "$2"; }
+
+# A node that is back gets requests only once HAProxy has noticed that.
+door_has_all_nodes() {
+    log=/run/d/var/haproxy.log
+    prints "$(grep -c 'is DOWN' $log)" grep -c 'is UP' $log
+}
+
+step "The door refuses scripts, and removals however they are spelled, but no keys"
+on d "echo 'ExecStart=haproxy -W -f /etc/haproxy/haproxy.cfg \$EXTRAOPTS' \
+    >/etc/systemd/system/haproxy.service && touch /etc/default/haproxy"
+on d "$(code 'install -y haproxy')"
+eventually sh -c "curl -fI $door/key1 | grep '^content-security-policy: sandbox.$'"
+delete() { status -X DELETE --request-target "$1" $door; }
+for target in /_nodes/delete/.. /%5fnodes%2fdelete/x "http://$door/_nodes/delete/x"; do
+    run prints 403 delete "$target"
+done
+run prints 400 delete x:http://x/_nodes/delete/x
+for target in /_NODES/delete/x /x/../_nodes/delete/x; do run prints 200 delete $target; done
+
+# Three listings go to three nodes, so one of them waits for b.
+step "A frozen node gets few writes, and a listing waits for it"
+signal STOP b
+for _ in a b c; do curl -s "$door/?list&prefix=key" >>/run/listed & done
+eventually has_lines 400 /run/listed
+status -Z --parallel-immediate --parallel-max 8 -d x "$door/frozen[1-200]" >/run/statuses
+run test "$(grep -c 200 /run/statuses)" -ge 194
+
+# The uploads time out after 7 seconds, and the listing is older than they are.
+step "Faulty clients and a node that dies take no other node out"
+printf 'GET /key1 HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\nmalformed\r\n' >/run/request
+run sh -c "curl -s telnet://$door </run/request | grep 'HTTP/1.1 400'"
+status -Z --parallel-immediate -H 'Content-Length: 9' -d x "$door/stalled[1-12]" >/run/statuses
+run prints 12 grep -c 504 /run/statuses
+run has_lines 400 /run/listed
+signal KILL b
+eventually has_lines 600 /run/listed
+run curl -fsS --fail-early -d x "$door/after[1-200]"
+run sh -c '! grep "node[13] is DOWN" /run/d/var/haproxy.log'
+eventually is_healthy 'a b c'
+eventually door_has_all_nodes
+
+# The writes are chunked, so that the door waits for b until we kill it.
+step "Neither the door nor curl repeats a write when its node dies"
+curl -fsS --fail-early -H 'Transfer-Encoding: chunked' -d x "$door/once?[1-1000000]" 2>/run/error &
+eventually curl -f $door/once
+signal STOP b
+eventually sh -c 'curl -s 10.0.0.1:8000/_nodes_discovery | grep false'
+signal KILL b
+eventually grep 'error: 502' /run/error
+
+# We stop the node that lacks the first partition, and one that has it. So the
+# first partition keeps its quorum, but those that the two nodes share do not.
+step "A listing that breaks off looks broken"
+set_up d
+eventually is_healthy 'a b c d'
+pair=$(curl -s 10.0.0.1:8000/_cluster_status |
+    jq -r '([.nodes[].name] - .partitions[0])[0], .partitions[0][0]')
+on "$pair" 'systemctl stop estoraje'
+run prints '200 18' curl -so /dev/null -w '%{http_code} %{exitcode}' "$door/?list"
+for version in --http1.0 --http2-prior-knowledge; do
+    run sh -c "! curl -f $version '$door/?list'"
+done
+on "$pair" 'systemctl start estoraje'
+eventually is_healthy 'a b c d'
+
+step "A reload with an unknown hostname does not close the door"
+on d "sed -i.good 's/10.0.0.[1-3]:/unknown.invalid:/' /etc/haproxy/haproxy.cfg"
+on d "$(code 'systemctl reload haproxy')"
+eventually grep -E 'Loading failure|Proxy estoraje stopped' /run/d/var/haproxy.log
+eventually curl -f $door/key1
+on d 'mv /etc/haproxy/haproxy.cfg.good /etc/haproxy/haproxy.cfg'
+
+step "Locking the door, with a # in each password"
+on d "($(code 'userlist users' | sed 's/base32/& | sed s,.,a#,/')) >/run/users"
+on d "$(code 'openssl req')"
+eventually curl -k https://$door
+cp /run/d/etc/haproxy/door.crt .
+run sh -c 'openssl x509 -in door.crt -noout -text >/run/certificate'
+run prints CA:FALSE grep -o 'CA:[A-Z]*' /run/certificate
+passwords=$(awk '$1 == "user" { print $2 "=" $4 }' /run/users)
+run prints "$(code 'try()' | sed -n 's/.*# //p')" sh -c "$passwords; $(code 'try()')"
+
+# curl reads a key, and then waits for the pipe before it sends a write.
+step "A reload leaves a client's connection open for its next request"
+mkfifo /run/pipe
+client="-s --cacert door.crt -u writer:$(eval "$passwords" && echo "${writer-}") https://$door/key1"
+sh -c "curl $client -o /run/read --next $client -T /run/pipe \
+    -w '%{http_code} after %{num_connects} connects'" >/run/written &
+eventually test -e /run/read
+on d "$(code 'systemctl reload haproxy')"
+eventually grep 'Proxy estoraje stopped' /run/d/var/haproxy.log
+echo value >/run/pipe
+eventually grep '200 after 0 connects' /run/written
+
+step "All steps have passed"

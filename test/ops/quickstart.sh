@@ -1,0 +1,87 @@
+#!/bin/sh
+# make test-quickstart: Run the examples of README.md, and make start and make stop.
+. test/support/sandbox.sh
+
+step "Links"
+find . -name '*.md' -exec grep -HoP '(\]\(|src=")\K[^:)"#]+(?=[)"#])' {} + >/run/links
+while IFS=: read -r text path; do run test -e "${text%/*}/$path"; done </run/links
+
+# page_shows PATTERN: Chromium runs the ring page's script for a second.
+page_shows() {
+    command -v chromium || return 0
+    timeout 30 chromium --headless --no-sandbox --disable-gpu --dump-dom \
+        --virtual-time-budget=1000 http://localhost:8000/ring | grep "$1"
+}
+
+# Leave out blanks, and the versions and checksums that differ from run to run.
+normalize() { sed -E 's/[0-9a-f]{8,}/HEX/g; s/[[:space:]]+$//; /^$/d' "$1"; }
+
+step "The README's examples, with variables that etcd would obey"
+export ETCD_NAME=other ETCD_DATA_DIR=/run/other ETCD_INITIAL_CLUSTER_STATE=existing
+export ETCDCTL_ENDPOINTS=localhost:1
+run make start
+sed -n '/^```console/,/^```$/p; s/^make start NODES=.*/$ & >\&2/p' README.md |
+    grep -v '^```' >/run/session
+run sh -ec "exec >/run/printed; $(sed -n 's/^\$ \(.*\)/\1; echo/p' /run/session)"
+run prints "$(grep -v '^\$ ' /run/session | normalize -)" normalize /run/printed
+run cmp copy.png .ops/ring.png
+
+step "make start adds a removed node again only if asked, and then keeps it"
+run make stop start
+run prints 3 sh -c 'make status | grep -c name'
+run make start NODES=4
+run make stop
+run all_have_stopped
+run make start
+run prints hello curl -s localhost:8003/greeting
+
+step "The README's example of a log also works if the reader keeps the fourth node"
+run sh -c "$(grep -o 'grep -a .*' /run/session) | grep -x hello"
+
+step "make status shows a node that has been killed"
+run curl -fX DELETE localhost:8000/_nodes/delete/node4
+run make start
+kill -9 "$(cat data/node3.pid)"
+eventually sh -c 'make status | grep "node3.*false"'
+
+step "The ring page$(command -v chromium >/dev/null || echo ' is skipped without chromium')"
+eventually page_shows '>32 partitions lack a replica'
+run make start
+eventually page_shows '>All 32 partitions'
+
+step "make start refills a node whose directory has been deleted"
+rm -r data/node3
+eventually sh -c '! curl localhost:8002/_health'
+run make start
+run grep -x hello data/node3/01.log
+
+step "make stop, after the checkout has been renamed"
+mv '/run/a checkout' /run/renamed
+cd /run/renamed || exit 1
+run make stop
+run all_have_stopped
+
+step "make start shows why a node refuses its directory"
+sed -i '1s/cluster/damaged/' data/node?/view
+run sh -c 'make start 2>&1 | grep "view is corrupt"'
+run all_have_stopped
+sed -i '1s/damaged/cluster/' data/node?/view
+
+step "make start and make stop, after data/ has been deleted"
+run make start PORT=8010
+run prints hello curl -s localhost:8010/greeting
+rm -r data
+run make start PORT=8010
+run prints "" curl -s localhost:8010/greeting
+rm -r data
+run make stop
+run all_have_stopped
+
+step "make stop leaves the cluster of another checkout alone, and says so"
+run make start
+mkdir /run/second && cp -r Makefile .ops /run/second
+run sh -c '! make -C /run/second stop'
+run curl -f localhost:8000/_ready
+run make stop
+
+step "All steps have passed"

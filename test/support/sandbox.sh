@@ -1,0 +1,71 @@
+# shellcheck shell=sh
+# Each suite in test/ops begins by reading this file, at the top of the checkout.
+# It first sets NEEDS to the tools that it needs besides the usual ones.
+#
+# The commands in our documents use fixed ports, addresses and paths. So the suite
+# starts again in namespaces of its own, and in a copy of the checkout. That needs
+# no privileges, and all of its processes and files vanish when it exits.
+set -u
+
+if [ $$ != 1 ]; then
+    # shellcheck disable=SC2086 # NEEDS is a list.
+    .ops/need.sh --fetch curl etcd:etcd-server etcdctl:etcd-client jq ip:iproute2 \
+        ${NEEDS-} || exit 1
+    isolate="unshare -rnmpf --kill-child --mount-proc"
+    if ! error=$($isolate ip link set lo up 2>&1); then
+        echo "This user cannot create namespaces ($error). Run the check as root."
+        exit 1
+    fi
+    exec $isolate env -i PATH="/run/bin:$PATH" LD_LIBRARY_PATH="${LD_LIBRARY_PATH-}" \
+        HOME=/run TMPDIR=/run "$0"
+fi
+trap 'exit 1' INT TERM
+
+# The machines hide /var and /usr/local/bin, so we copy etcd too.
+mount -t tmpfs none /run && ip link set lo up && mkdir /run/bin '/run/a checkout' &&
+    cp "$(command -v etcd)" "$(command -v etcdctl)" /run/bin &&
+    cp -r --preserve=timestamps Makefile README.md ./*.[ch] estoraje test bench .ops \
+        '/run/a checkout' && cd '/run/a checkout' || exit 1
+
+# ---- Helpers.
+
+step() { echo "$(date +%T) $(basename "$0" .sh): $*"; }
+
+fail() {
+    tail -n 12 /run/?/var/*.log /run/output 2>/dev/null
+    echo "FAILED: $*"
+    exit 1
+}
+
+# Run a command that must succeed, either at once or after some attempts.
+run() { "$@" >/run/output 2>&1 || fail "$*"; }
+eventually() {
+    deadline=$(($(date +%s) + 60))
+    until "$@" >/run/output 2>&1; do
+        [ "$(date +%s)" -lt $deadline ] || fail "timed out: $*"
+        sleep 0.1
+    done
+}
+
+# prints TEXT COMMAND...
+prints() {
+    output=$(shift && "$@")
+    [ "$output" = "$1" ] || ! echo "expected '$1', but got '$output'"
+}
+
+# code TEXT: Print the shortest block or span of code in the guide that contains
+# TEXT. If there is none, print a command that fails.
+code() {
+    awk -F '`' -v text="$1" '
+        function offer(code) {
+            if (index(code, text) && (!found || length(code) < length(found))) found = code
+        }
+        /^ *```/ { offer(block); block = ""; is_block = !is_block; next }
+        is_block { block = block $0 "\n"; next }
+        { for (i = 2; i < NF; i += 2) offer($i) }
+        END { print found ? found : "echo The guide lacks this command; false" }
+    ' .ops/README.md
+}
+
+# Succeed if no node and no etcd is running, whatever `make stop` says.
+all_have_stopped() { ! grep -lE '^(estoraje|etcd)$' /proc/[0-9]*/comm; }
