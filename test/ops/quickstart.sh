@@ -20,6 +20,7 @@ step "The README's examples, with variables that etcd would obey"
 export ETCD_NAME=other ETCD_DATA_DIR=/run/other ETCD_INITIAL_CLUSTER_STATE=existing
 export ETCDCTL_ENDPOINTS=localhost:1
 run make start
+# shellcheck disable=SC2016 # The backticks are those of Markdown.
 sed -n '/^```console/,/^```$/p; s/^make start NODES=.*/$ & >\&2/p' README.md |
     grep -v '^```' >/run/session
 run sh -ec "exec >/run/printed; $(sed -n 's/^\$ \(.*\)/\1; echo/p' /run/session)"

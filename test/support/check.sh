@@ -29,7 +29,7 @@ done
 
 sources=$(find ./*.[ch] test bench -name '*.[ch]')
 scripts=$({ find .ci .ops test bench -name '*.sh' &&
-    grep -rIl '^#!/bin/sh' .ci .ops test bench; } | sort -u)
+    grep -rIlE '^#!/bin/(ba)?sh' .ci .ops test bench; } | sort -u)
 
 # server.c needs a file that test/sim/build.sh makes.
 for file in $(echo "$sources" | grep '^[a-z]*/.*c$' | grep -v sim/server.c); do
