@@ -694,6 +694,10 @@ static int sandbox_create(void **state) {
     setenv("SANDBOX", path, true);
     alarm(TEST_SECONDS_MAX);
 
+    /* curl reads only the first .curlrc that it finds, so not the user's. */
+    setenv("CURL_HOME", path, true);
+    file_write(".curlrc", "", 0);
+
     /* If a node inherited the pipe, the cleaner would never see its end. */
     sandbox = (struct sandbox){.cleaner = popen(cleaner_command, "we")};
     assert_non_null(sandbox.cleaner);

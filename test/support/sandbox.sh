@@ -27,6 +27,9 @@ mount -t tmpfs none /run && ip link set lo up && mkdir /run/bin '/run/a checkout
     cp -r --preserve=timestamps Makefile README.md ./*.[ch] estoraje test bench .ops \
         '/run/a checkout' && cd '/run/a checkout' || exit 1
 
+# Without this file, curl would read the one in the real home directory.
+touch /run/.curlrc
+
 # ---- Helpers.
 
 step() { echo "$(date +%T) $(basename "$0" .sh): $*"; }
