@@ -179,10 +179,11 @@ static void watch(const struct node *node) {
 }
 
 /* Expect that a node exits with 0, and does so again at its next start. */
-static void expect_dismissal(struct node *node) {
-    expect_exit(node, 0, "removed from the cluster");
+static void expect_dismissal(struct node *node, const char *reason) {
+    assert_int_equal(node_wait(node), 0);
+    assert_int_equal(node_logged(node, reason), 1);
     node_spawn(node);
-    expect_exit(node, 0, "removed from the cluster");
+    expect_exit(node, 0, reason);
 }
 
 /* In the end, the keys are only on nodes that were not there at first. */
@@ -206,14 +207,14 @@ TEST_CASE(all_nodes_are_exchanged_unnoticed) {
     assert_int_equal(remove_node(e, "c"), 200);
     for (const char *name = "abc"; *name != '\0'; name++) {
         WAIT_UNTIL((watch(d), !process_is_running(node_named(*name)->pid)));
-        expect_dismissal(node_named(*name));
+        expect_dismissal(node_named(*name), "removed from the cluster");
     }
     cluster_settle();
     batch_expect(f, old_keys);
 
     assert_int_equal(remove_node(d, "f"), 200);
     assert_int_equal(remove_node(d, "e"), 409);
-    expect_dismissal(f);
+    expect_dismissal(f, "removed from the cluster");
     load_finish();
 }
 
@@ -260,7 +261,7 @@ TEST_CASE(dead_node_is_removed_before_any_other) {
         batch_await(node_named(*name), old_keys);
 
     node_spawn(d);
-    expect_dismissal(d);
+    expect_dismissal(d, "removed from the cluster");
 
     /* With an empty directory, it is a new node. */
     MUST("rm -r d");
@@ -301,7 +302,7 @@ TEST_CASE(empty_node_takes_over_a_name_only_with_replace) {
 
     d->flags = text("%s -replace", d->flags);
     node_spawn(d);
-    expect_dismissal(c);
+    expect_dismissal(c, "replaced");
     WAIT_UNTIL((watch(a), cluster_is_settled()));
     assert_true(node_stores(d, "/old/00000"));
     assert_true(status_has(a, text("127.0.0.1:%d", d->port)));
