@@ -30,6 +30,27 @@ done
 run prints 400 delete x:http://x/_nodes/delete/x
 for target in /_NODES/delete/x /x/../_nodes/delete/x; do run prints 200 delete $target; done
 
+# This second door leads only to a, so that one node gets all transfers.
+step "Beside 25 slow transfers, another client writes and reads a large value"
+sed "/server node[23]/d; s/$door/10.0.0.5:8001/; s/estoraje:8000/narrow/" \
+    /run/d/etc/haproxy/haproxy.cfg >/run/narrow.cfg
+run haproxy -D -f /run/narrow.cfg -p /run/narrow.pid
+narrow=10.0.0.5:8001
+head -c 16M /dev/urandom >/run/huge && head -c 1M /dev/urandom >/run/large
+eventually curl -fT /run/huge $narrow/huge
+for i in $(seq 25); do
+    case $((i % 3)) in
+    0) status --limit-rate 1300k -T /run/huge $narrow/slow & ;;
+    1) status --limit-rate 1300k -T - $narrow/slow </run/huge & ;;
+    2) status --limit-rate 1300k $narrow/huge & ;;
+    esac
+done >/run/slow
+sleep 3
+run curl -fsS -m 3 -T /run/large $narrow/large
+run sh -c "curl -sS -m 3 $narrow/large | cmp - /run/large"
+eventually prints 25 grep -c 200 /run/slow
+kill "$(cat /run/narrow.pid)"
+
 # Three listings go to three nodes, so one of them waits for b.
 step "A frozen node gets few writes, and a listing waits for it"
 signal STOP b
