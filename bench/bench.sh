@@ -4,7 +4,7 @@
 #
 # Usage: make bench [SETTING=VALUE...]
 #
-#   CASES     the functions case_* to run; 'requests pause sustained'
+#   CASES     the functions case_* to run; 'requests large pause sustained'
 #   ESTORAJE  the executable to measure
 #   ROUNDS    how often each figure is measured; 3
 #   DURATION  the seconds per run; 4. The sustained run takes 8 times as long
@@ -16,7 +16,7 @@ set -eu
 export LC_ALL=C
 cd "$(dirname "$0")/.."
 
-: "${CASES:=requests pause sustained}" "${ESTORAJE:=./estoraje}" "${ROUNDS:=3}"
+: "${CASES:=requests large pause sustained}" "${ESTORAJE:=./estoraje}" "${ROUNDS:=3}"
 : "${DURATION:=4}" "${SLOWER:=30}" "${PORT:=21000}" "${DIR:=build}"
 TIMEOUT=600 # We give up on a step after so many seconds.
 KIB=1024
@@ -75,6 +75,20 @@ print_table() {
 
 # ---- What a request costs.
 
+# measure_stores FUNCTION: Start each of the four stores, and call the function.
+measure_stores() {
+    for size in '1 node' '3 nodes'; do
+        begin "estoraje, $size"
+        start_estoraje "${size% *}"
+        "$1"
+        [ "$round" != 1 ] || check
+
+        begin "etcd, $(echo "$size" | sed s/node/member/)"
+        start_etcd "${size% *}"
+        "$1" etcd_
+    done
+}
+
 # measure_small [MODE_PREFIX]
 measure_small() {
     fill 5000 $KIB "${1-}"
@@ -85,27 +99,15 @@ measure_small() {
     record '95% reads, hot keys: 99th percentile in ms' "$(figure '99th percentile in ms')"
 }
 
-# measure_estoraje 'N nodes'
-measure_estoraje() {
-    begin "estoraje, $1"
-    start_estoraje "${1% *}"
-    measure_small
-    [ "$round" != 1 ] || check
+# measure_large [MODE_PREFIX]
+measure_large() {
+    fill 64 $MIB "${1-}"
+    measure '1 MiB: reads/s' "${1-}read" 6
+    measure '1 MiB: writes/s' "${1-}write" 6
 }
 
-# measure_etcd 'N members'
-measure_etcd() {
-    begin "etcd, $1"
-    start_etcd "${1% *}"
-    measure_small etcd_
-}
-
-case_requests() {
-    measure_estoraje '1 node'
-    measure_etcd '1 member'
-    measure_estoraje '3 nodes'
-    measure_etcd '3 members'
-}
+case_requests() { measure_stores measure_small; }
+case_large() { measure_stores measure_large; }
 
 # ---- What a client notices when one server of three fails.
 
@@ -219,16 +221,6 @@ case_sustained() {
 
 # ---- Harder cases, which run only if CASES names them.
 
-case_large() {
-    for size in '1 node' '3 nodes'; do
-        begin "estoraje, $size"
-        start_estoraje "${size% *}"
-        fill 64 $MIB
-        measure 'Reads/s, 1 MiB' read 6
-        measure 'Writes/s, 1 MiB' write 6
-    done
-}
-
 bytes_read() { awk '/^read_bytes/ { print $2 }' "/proc/$(pid server1)/io"; }
 
 # The share from the disk shows whether the reads have really been cold. They
@@ -269,18 +261,6 @@ case_catchup() {
     record 'Bytes of memory per key of 14 bytes' "$(awk -v keys="$keys" \
         '/^VmRSS/ { print $2 * 1024 / keys }' "/proc/$(pid server3)/status")"
     check
-}
-
-# The node that joins has a disk from slowdisk.sh, which needs root.
-case_join() {
-    begin 'estoraje, 3 nodes'
-    start_estoraje 2
-    fill 1024 $MIB
-    test/support/slowdisk.sh "$dir/disk" 2000
-    ln -s disk "$dir/server3"
-    timed start_nodes 3 3
-    record "MB/s of a join, on a disk of ${DISK_RATE:-60} MB/s" \
-        "$(calculate "$keys * $MIB / 1e6 / $seconds")"
 }
 
 # ---- An emulation of separate machines, which also runs only if CASES names it.

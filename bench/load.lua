@@ -28,7 +28,10 @@ local function get(key) return format("GET", path_of(key)) end
 local function put(key) return format("POST", path_of(key), value_of(key)) end
 
 -- etcd wants base64, in which any four letters or digits stand for three bytes.
-local etcd_value = ',"value":"' .. string.rep("dnZ2", 341) .. 'dg=="' -- This is 1 KiB.
+local function base64_of_length(bytes)
+    local ends = { [0] = "", "dg==", "dnY=" }
+    return string.rep("dnZ2", math.floor(bytes / 3)) .. ends[bytes % 3]
+end
 local function etcd(op, key, rest)
     return format("POST", "/v3/kv/" .. op, ('{"key":"%020d"%s}'):format(key, rest))
 end
@@ -191,6 +194,7 @@ function init(args)
 
     mode_name, key_count = args[1], tonumber(args[2])
     padding = string.rep("v", args[3] - #path_of(1))
+    etcd_value = ',"value":"' .. base64_of_length(tonumber(args[3])) .. '"'
     math.randomseed(os.time() + thread_index)
     local send, make_request = unpack(MODES[mode_name])
     send(make_request)

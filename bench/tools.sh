@@ -58,7 +58,6 @@ stop_all() {
     # shellcheck disable=SC2046 # Each process ID is a separate argument.
     kill -s KILL $(cat "$dir"/*.pid 2>/dev/null) 2>/dev/null || true
     wait
-    ! mountpoint -q "$dir/disk" || umount --lazy "$dir/disk"
     rm -rf "$dir"/*.pid "$dir"/server*
 }
 
