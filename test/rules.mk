@@ -1,5 +1,16 @@
 # The Makefile includes these rules. README.md in this directory describes them.
 
+# The tests, the simulation and the fuzzers wait for this check. If there is no
+# compiler at all, it passes, and a later step says so.
+platform:
+	@if [ "$$(uname)" != Linux ] || echo __GLIBC__ | \
+	    $(CC) -E -include stdio.h -xc - 2>/dev/null | grep -qx __GLIBC__; then \
+	    echo 'This needs Linux with glibc. For a shell that has both, run:' \
+	        'docker compose -f .ops/compose.yaml run --rm shell' >&2; exit 1; fi
+	@test -e /proc/self/fd || { echo 'This needs /proc.' \
+	    'In a chroot, run: mount -t proc proc /proc' >&2; exit 1; }
+.PHONY: platform
+
 # ---- Tests with real nodes.
 
 SANITIZE = -O1 -fsanitize=address,undefined -fno-sanitize-recover=all
@@ -28,7 +39,7 @@ NAMES         := $(filter-out %_floods %_soak,$(CLUSTER_TESTS)) $(NODE_TESTS)
 JOBS          ?= 6
 
 # Debian has etcdctl in a package of its own. Without it, some tests are skipped.
-test: ## Run the tests (or one program: make test-http ONLY='*chunk*')
+test: platform ## Run the tests (or one program: make test-http ONLY='*chunk*')
 	@echo 'The tests take two to four minutes on two cores.'
 	@$(NEED) etcdctl:etcd-client 2>/dev/null || true
 	@$(MAKE) -s -j2 $(SERVER) $(SIM)/server.so $(SIM)/sim $(NAMES:%=build/test/%)
@@ -44,14 +55,12 @@ test-floods: build/test/cluster_floods build/test/cluster_network plain-server
 	@ESTORAJE='$(PLAIN)' IS_FLOOD=1 ONLY='busy_link*' test/support/run.sh build/test/cluster_network
 soak: build/test/cluster_soak plain-server
 	@ESTORAJE='$(PLAIN)' test/cluster/soak.sh
-test-sim:
+test-sim: platform
 	@mkdir -p build && RUNS=300 $(MAKE) -s stories sim >build/sim.log 2>&1 \
 	    && echo 'The stories and 300 simulation runs passed.' || ! cat build/sim.log
 
 # Whatever is compiled for the tests waits for this target.
-tools:
-	@test -e /proc/self/fd || { echo 'The tests need Linux with /proc.' \
-	    'In a chroot, run: mount -t proc proc /proc'; exit 1; }
+tools: platform
 	@$(NEED) cmocka.h:libcmocka-dev etcd:etcd-server
 plain-server: | tools
 	@$(MAKE) -sq estoraje || { echo 'Compiling estoraje' && $(MAKE) -s estoraje; }
@@ -97,9 +106,9 @@ mutants: $(SIM)/sim ## Check that the simulation catches each planted bug
 test-counterexample: $(SIM)/sim
 	@test/sim/story.sh $< test
 
-$(SIM)/sim: $(filter-out %/server.c,$(wildcard test/sim/*.[ch]))
+$(SIM)/sim: $(filter-out %/server.c,$(wildcard test/sim/*.[ch])) | platform
 	@$(ANNOUNCE) && $(COMPILE) $(SIM_CHECKS) -rdynamic -o $@ $(filter %.c,$^) -ldl
-$(SIM)/server.so: $(PROGRAM) test/sim/server.[ch] test/sim/build.sh
+$(SIM)/server.so: $(PROGRAM) test/sim/server.[ch] test/sim/build.sh | platform
 	@$(ANNOUNCE) && CC='$(CC)' test/sim/build.sh estoraje.c $(@D) -O2 -g $(SIM_CHECKS)
 .PHONY: story stories counterexample sim mutants test-counterexample
 
@@ -134,7 +143,7 @@ fuzz-%: build/fuzzer
 
 # Only the server's branches guide the fuzzer. fuzz.h leaves some of its
 # variables unused, so we turn the warnings off for it.
-build/fuzzer: test/fuzz/fuzz.c test/fuzz/fuzz.h $(PROGRAM)
+build/fuzzer: test/fuzz/fuzz.c test/fuzz/fuzz.h $(PROGRAM) | platform
 	@CC=clang .ops/need.sh clang sanitizer/asan_interface.h:libclang-rt-dev
 	@$(ANNOUNCE) && $(FUZZ_CC) -fsanitize=fuzzer-no-link -w -DIS_SERVER -include test/fuzz/fuzz.h \
 	    -fno-zero-initialized-in-bss -c -o $@-server.o estoraje.c

@@ -6,6 +6,14 @@ step "Links"
 find . -name '*.md' -exec grep -HoP '(\]\(|src=")\K[^:)"#]+(?=[)"#])' {} + >/run/links
 while IFS=: read -r text path; do run test -e "${text%/*}/$path"; done </run/links
 
+step "On another system, the tests print the README's Docker command, and compile nothing"
+mkdir /run/macos && printf '#!/bin/sh\necho Darwin\n' >/run/macos/uname && chmod +x /run/macos/uname
+docker=$(grep -x 'docker .* shell' README.md) || fail 'the README lacks that command'
+for target in test test-http test-floods test-ops soak fuzz story stories counterexample sim mutants; do
+    run sh -c "PATH=/run/macos:\$PATH make $target 2>&1 | head -n 1 | grep -F '$docker'"
+done
+run test ! -e build
+
 # page_shows PATTERN: Chromium runs the ring page's script for a second.
 page_shows() {
     command -v chromium || return 0
