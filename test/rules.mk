@@ -53,6 +53,8 @@ test-floods: build/test/cluster_floods build/test/cluster_network plain-server
 	@echo 'The floods take about two minutes.'
 	@ESTORAJE='$(PLAIN)' test/support/run.sh $<
 	@ESTORAJE='$(PLAIN)' IS_FLOOD=1 ONLY='busy_link*' test/support/run.sh build/test/cluster_network
+test-threads: platform
+	@$(MAKE) -s SANITIZE='-O1 -fsanitize=thread' test-cluster_failures test-cluster_etcd
 soak: build/test/cluster_soak plain-server
 	@ESTORAJE='$(PLAIN)' test/cluster/soak.sh
 test-sim: platform
@@ -85,7 +87,7 @@ build/other-ring: $(PROGRAM) test/support/other_ring.c | tools
 build/slowdisk: test/support/slowdisk.c
 	@CC='$(CC)' .ops/need.sh fuse3/fuse_opt.h:libfuse3-dev mkfs.ext4:e2fsprogs
 	mkdir -p build && $(COMPILE) -o $@ $< -lfuse3
-.PHONY: test test-floods test-sim soak tools plain-server
+.PHONY: test test-floods test-threads test-sim soak tools plain-server
 
 # ---- The simulation. sim/main.c describes its settings.
 
