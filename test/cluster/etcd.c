@@ -299,6 +299,11 @@ TEST_CASE(view_of_another_cluster_is_left_alone) {
 
     await_etcd(a, false);
     WAIT_UNTIL(node_logged(a, "another cluster") > 0);
+
+    /* Only a node without keys or peers is advised to give its data up. */
+    etcdctl("put other/view <a/view");
+    WAIT_UNTIL(node_logged(d, "founded a cluster by mistake") > 0);
+    assert_int_equal(node_logged(a, "by mistake"), 0);
     node_kill(d);
     load_finish();
     assert_int_equal(node_logged(a, ADVICE), 0);

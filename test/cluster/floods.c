@@ -99,6 +99,16 @@ TEST_CASE(cluster_heals_after_a_flood_on_slow_disks) {
     flood_finish(CLIENTS);
 }
 
+TEST_CASE(node_that_runs_out_of_memory_says_so) {
+    struct node *node = node_new("a");
+
+    node->prefix = "sh -c 'ulimit -v 200000 && exec \"$@\"' sh";
+    node_start(node);
+    for (int i = 0; i < 20; i++)
+        http_start(node, "PUT /key", "Content-Length: 16777216\r\n", NULL);
+    expect_exit(node, 1, "out of memory");
+}
+
 /* ---- Clients that give up */
 
 /* Send a request on many connections, and reset them all a moment later. */

@@ -51,6 +51,39 @@ TEST_CASE(directory_with_data_founds_a_cluster_but_joins_none) {
     expect_read(c, "/foreign", NULL);
 }
 
+TEST_CASE(damaged_id_or_view_and_a_wrong_name_are_refused) {
+    const char *const cases[][2] = {
+        {"rm b/id", "id is missing or corrupt"},
+        {"echo x >b/id", "id is missing or corrupt"},
+        {"sed -i s/Ready/Reedy/ b/view", "view is corrupt"},
+        {"cp a/id b", "belongs to the node a"}};
+
+    cluster_start("ab");
+    node_stop(b);
+    MUST("mv b intact");
+    for (size_t i = 0; i < COUNT(cases); i++) {
+        MUST("cp -R intact b && %s && cp -R b before", cases[i][0]);
+        node_spawn(b);
+        expect_exit(b, 1, cases[i][1]);
+        MUST("diff -r b before && rm -r b before");
+    }
+}
+
+/* Each node stays in the view, although it is killed once it has got in. */
+TEST_CASE(cluster_takes_32_nodes_and_no_more) {
+    cluster_create();
+    for (int i = 0; i < 32; i++) {
+        struct node *node = node_new(text("node%d", i));
+
+        node->flags = a->flags;
+        node_spawn(node);
+        WAIT_UNTIL(node_logged(node, "epoch") > 0);
+        node_kill(node);
+    }
+    node_spawn(a);
+    expect_exit(a, 1, "has 32 nodes already");
+}
+
 /* The image has a directory with an id, which must not become a member's. */
 TEST_CASE(machines_from_one_image_become_different_members) {
     cluster_create();

@@ -120,7 +120,8 @@ TEST_CASE(keys_have_up_to_1024_bytes) {
           {text("GET /%s%%6b", start), "", 200, "1"},
           {text("GET /%sj", start), "", 404},
           {text("PUT /%.1021s%%0A", start), "", 200, "2"},
-          {text("PUT /%skk", start), "", REFUSED, "3"});
+          {text("PUT /%skk", start), "", REFUSED, "3"},
+{text("PUT /%s%s", start, start), "", REFUSED, "4"});
 }
 
 TEST_CASE(only_the_paths_of_the_server_are_reserved) {

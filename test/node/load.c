@@ -286,6 +286,21 @@ TEST_CASE(write_that_cannot_be_synced_fails_after_five_seconds) {
         expect_read(node, "/key", NULL);
 }
 
+/* There are more reads than the table of operations has places. */
+TEST_CASE(slow_write_gets_its_response_after_many_other_requests) {
+    struct node *node = node_run_without_timeouts("");
+    FILE *reader = http_connect(node);
+
+    node_fault(node, "hanging-sync", true);
+    FILE *writer = http_start(node, "PUT /key", "", "1");
+    for (int i = 0; i < 33000; i++) {
+        http_send(reader, "GET /absent", "", NULL, 0);
+        assert_int_equal(http_receive(reader, false).status, 404);
+    }
+    node_fault(node, "hanging-sync", false);
+    assert_int_equal(http_finish(writer).status, 200);
+}
+
 /* If the node appended all writes of a flood, a slow disk would be busy with
  * them long after their clients have given up. */
 TEST_CASE(flood_of_small_writes_leaves_a_bounded_backlog) {

@@ -46,6 +46,8 @@ TEST_CASE(bad_command_line_is_named_and_changes_nothing) {
         {"-etcd http://127.0.0.1:1/x,http://127.0.0.1:2/y", "-etcd"},
         {"-etcd 'http://127.0.0.1:1/key\r'", "-etcd"},
         {"-etcd 'http://127.0.0.1:1 http://127.0.0.1:2'", "-etcd"},
+        {"-etcd 'http://127.0.0.1:1/a*b'", "KEY"},
+        {"-etcd $(seq -s , -f http://127.0.0.1:%g 9)", "at most 8"},
         {"-etcd https://127.0.0.1:1", "-etcd"},
         {"-etcd http://root:hunter2@127.0.0.1:1", "-etcd"},
         {"-etcd http://127.0.0.1:1 -host 0.0.0.0", "-host"},
@@ -120,7 +122,16 @@ TEST_CASE(address_or_directory_that_is_unusable_is_named) {
     expect_refusal(node, "-dataPath in-use", 1, "in-use");
     expect_refusal(node, "-dataPath a-file", 1, "a-file");
     expect_refusal(node, "-dataPath a-file/data", 1, "a-file/data");
+    MUST("mkdir loop && ln -s view loop/view");
+    expect_refusal(node, "-dataPath loop", 1, "cannot find loop/view");
     put(first, "/key", "1");
+}
+
+TEST_CASE(limit_on_open_files_that_is_too_low_is_named) {
+    struct node *node = node_new("a");
+
+    node->prefix = "sh -c 'ulimit -n 64 && exec \"$@\"' sh";
+    expect_refusal(node, "", 1, "raise the limit on open files to");
 }
 
 /* ---- Log lines */

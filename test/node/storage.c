@@ -170,6 +170,18 @@ TEST_CASE(damage_is_noticed_after_a_crash) {
     }
 }
 
+/* Recovery must not read all the rest in search of this record's end. */
+TEST_CASE(damage_at_the_start_of_a_long_log_is_noticed) {
+    struct node *node = node_with_a_key("");
+
+    node_stop(node);
+    MUST("sed -i '2s/ /X/' %s && truncate -s 2G %s", path, path);
+    node_fault(node, "traced-reads", true);
+    node_spawn(node);
+    expect_exit(node, 1, "is corrupt at offset");
+    assert_in_range(occurrences(file_read("a.trace", NULL), "r"), 1, 1000);
+}
+
 /* A misdirected write puts the key's old record in the place of the new one.
  * The checksums hold, so only the index can tell that the record is wrong. */
 static void record_misplace(void) {
