@@ -203,9 +203,9 @@ TEST_CASE(upload_that_has_arrived_does_not_wait_for_slow_ones) {
 }
 
 /* The readers want more memory than there is. Whenever one has got its value,
- * it asks again. The upload must get through before all have had a turn. */
+ * it asks again. The upload must get through after a few of those turns. */
 TEST_CASE(clients_that_keep_reading_do_not_lock_uploads_out) {
-    enum { READERS = 60, AT_ONCE = 34 };
+    enum { READERS = 60, AT_ONCE = 34, TURNS_MAX = 10 };
     struct node *node = node_run_without_timeouts("");
     FILE *readers[READERS];
 
@@ -216,8 +216,8 @@ TEST_CASE(clients_that_keep_reading_do_not_lock_uploads_out) {
             assert_true(http_has_input(readers[i], PATIENCE_MS));
     }
     FILE *writer = http_start(node, "PUT /key", "", repeated('v', 300000));
-    for (int i = 0; !http_has_input(writer, 200); i++) {
-        EXPECT(i < AT_ONCE, "the upload is still waiting");
+    for (int i = 0; node_metric(node, "keys") < 2; i++) {
+        EXPECT(i < TURNS_MAX, "the upload is still waiting");
         expect_noise(http_receive(readers[i], false), VALUE_MAX);
         http_send(readers[i], "GET /large", "", NULL, 0);
     }
