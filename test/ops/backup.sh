@@ -90,7 +90,7 @@ lag_begin() {
 
 step "A backup fails if the first node has just begun to lag, and goes on lagging"
 lag_begin
-backup_fails 'a replica lags' "$back_up"
+backup_fails 'still lags' "$back_up"
 
 step "A backup waits until that node has caught up"
 (sleep 5 && nft delete table ip lag) &
