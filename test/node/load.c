@@ -202,6 +202,31 @@ TEST_CASE(upload_that_has_arrived_does_not_wait_for_slow_ones) {
         fclose(uploads[i]);
 }
 
+/* The uploads take all the memory for transfers, so the readers keep the memory
+ * for fetches. The room that eight uploads leave must go to those readers. */
+TEST_CASE(uploads_and_slow_readers_do_not_wait_for_each_other) {
+    struct node *node = node_run_without_timeouts("");
+    FILE *uploads[48], *readers[6];
+
+    assert_int_equal(upload(node, "PUT /large", VALUE_MAX), 200);
+    for (size_t i = 0; i < COUNT(uploads); i++) {
+        uploads[i] = transfer_begin(node, UPLOAD);
+        http_expect(node, "GET /_health", "", NULL, 200);
+    }
+    for (size_t i = 0; i < COUNT(readers); i++) {
+        readers[i] = transfer_begin(node, DOWNLOAD);
+        assert_true(http_has_input(readers[i], PATIENCE_MS));
+    }
+    for (size_t i = 0; i < 8; i++)
+        transfer_finish(uploads[i], UPLOAD);
+    expect_noise(http(node, "GET /large", "", NULL), VALUE_MAX);
+
+    for (size_t i = 8; i < COUNT(uploads); i++)
+        fclose(uploads[i]);
+    for (size_t i = 0; i < COUNT(readers); i++)
+        fclose(readers[i]);
+}
+
 /* The readers want more memory than there is. Whenever one has got its value,
  * it asks again. The upload must get through after a few of those turns. */
 TEST_CASE(clients_that_keep_reading_do_not_lock_uploads_out) {
