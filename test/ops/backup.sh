@@ -56,9 +56,14 @@ step "The unit backs up under writes, with a proxy and a .curlrc, and deletes ol
 echo '-w "more\nlines\n"' | tee /run/a/.curlrc >/run/e/.curlrc
 mkdir $backups/estoraje-2020-01-01T023000Z && touch -d 2020-01-01 $backups/*
 curl -s -d old '10.0.0.2:8000/key1?[1-9999999]' &
+echo 'date +%s >/run/copied_at' >/run/fault
+started_at=$(date +%s)
 backup_succeeds 200 '' "http_proxy=127.0.0.1:1 $(code 'start estoraje-backup')"
 kill $!
 rm /run/?/.curlrc
+
+# Repair needs ten seconds to notice that a replica has just missed a write.
+run test "$(cat /run/copied_at)" -ge $((started_at + 10))
 
 step "Each failure names its cause, and leaves nothing"
 backup_fails 'No such file' 'estoraje-backup /var/missing 10.0.0.1:8000'
