@@ -24,7 +24,7 @@ trap 'exit 1' INT TERM
 # The machines hide /var and /usr/local/bin, so we copy etcd too.
 mount -t tmpfs none /run && ip link set lo up && mkdir /run/bin '/run/a checkout' &&
     cp "$(command -v etcd)" "$(command -v etcdctl)" /run/bin &&
-    cp -r --preserve=timestamps Makefile README.md ./*.[ch] estoraje test bench .ops \
+    cp -r --preserve=timestamps Makefile README.md ./*.[ch] estoraje test bench .ops .ci \
         '/run/a checkout' && cd '/run/a checkout' || exit 1
 
 # Without this file, curl would read the one in the real home directory.
