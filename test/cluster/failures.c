@@ -53,7 +53,7 @@ TEST_CASE(refill_passes_slow_uploads_and_sends_most_values_once) {
     cluster_start("abc");
     batch_put(a, large);
     batch_await(b, large);
-    for (int i = 0; i < 24; i++)
+    for (int i = 0; i < 80; i++)
         http_start(i % 2 ? a : b, "PUT /slow", "Content-Length: 16777216\r\n",
                    NULL);
     node_kill(c);
