@@ -25,7 +25,9 @@
     "x \nuntil 2100\n"
 #define LOG HEADER VALUE TOMBSTONE EXPIRING
 
-#define LISTED "x 00060a0b0c0d0e03-a1a2a3a4a5a6a7a8 f4865700\n"
+/* A line of KEYS ends with the size of the value, but not before 5.2. */
+#define LISTED     "x 00060a0b0c0d0e03-a1a2a3a4a5a6a7a8 f4865700 a\n"
+#define OLD_LISTED "x 00060a0b0c0d0e03-a1a2a3a4a5a6a7a8 f4865700\n"
 
 /* The version and the size of VALUE, as a message has them. */
 #define VERSION "00060a0b0c0d0e01 a1a2a3a4a5a6a7a8"
@@ -265,7 +267,7 @@ TEST_CASE(head_of_a_listing_ends_with_its_headers) {
 
     char *id = receive(link, "LIST " ANY " " ANY " 1 0 0 0 0 0 0 0 0 x\n");
     SEND(link, "KEYS %s 0 0 0 0 0 0 100000000 0 %s", id,
-         with_body("x", LISTED));
+         with_body("x", OLD_LISTED));
     assert_int_equal(http_receive(client, true).status, 200);
     http_send(client, "GET /_health", "", NULL, 0);
     assert_int_equal(http_finish(client).status, 200);
