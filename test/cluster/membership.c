@@ -110,7 +110,8 @@ TEST_CASE(status_describes_the_cluster) {
     test_needs("jq");
     cluster_start("abcd");
     char *entry = text("{name: \"b\", address: \"127.0.0.1:%d\","
-                       " status: \"Ready\", reachable: true}",
+                       " status: \"Ready\", reachable: true,"
+                       " bytes: 0, missing_bytes: 0}",
                        b->port);
 
     expect_json("/_nodes_discovery", text("sort_by(.name)[1] == %s", entry));

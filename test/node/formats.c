@@ -29,6 +29,10 @@
 #define LISTED     "x 00060a0b0c0d0e03-a1a2a3a4a5a6a7a8 f4865700 a\n"
 #define OLD_LISTED "x 00060a0b0c0d0e03-a1a2a3a4a5a6a7a8 f4865700\n"
 
+/* A PONG has the live bytes of each log, but has no body before 5.2. */
+#define LOG_SIZES \
+    "0 0 0 e4 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 "
+
 /* The version and the size of VALUE, as a message has them. */
 #define VERSION "00060a0b0c0d0e01 a1a2a3a4a5a6a7a8"
 #define SIZE    "0000000000000055"
@@ -136,7 +140,8 @@ TEST_CASE(replica_reads_a_fixed_directory_and_gives_fixed_replies) {
     FILE *link = member_start_and_dial(view_text(12, ""));
 
     SEND(link, PING);
-    receive(link, "PONG 0 " ANY " 0 0 0 0 0 0 c 0 0 \n");
+    receive(link,
+            text("PONG 0 " ANY " 0 0 0 0 0 0 c %s", with_body("", LOG_SIZES)));
     SEND(link, "QUERY 1 %s 1 0 0 0 0 0 0 0 0 a%%2021\n", wall_time());
     receive(link, "HAVE 1 0 0 0 " VERSION " " SIZE " 0 0 0 0 a%2021\n");
     SEND(link, "FETCH 2 %s 1 0 0 0 " SIZE " 0 0 0 0 a%%2021\n", wall_time());
