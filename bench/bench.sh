@@ -263,6 +263,49 @@ case_catchup() {
     check
 }
 
+# measure_transfer ROW CLIENTS_ROW CURL_ARGUMENT...
+# Run an export or an import of all $keys, and compare it with the clients' rate.
+# Meanwhile, another client of the same node writes fifty times a second.
+measure_transfer() {
+    row=$1
+    clients_rate=$(recorded "$2" "$column")
+    shift 2
+    launch client curl -q --silent --noproxy '*' --rate 50/s -d value \
+        -w '%{stderr}%{http_code} %{time_total}\n' "$(url 1)/probe#[1-100000000]"
+    timed http -o /dev/null "$@"
+    kill "$(pid client)" && rm "$dir/client.pid"
+
+    record "$row: keys/s" "$(calculate "$keys / $seconds")"
+    record "$row: ratio to the clients" "$(calculate "$keys / $seconds / $clients_rate")"
+    ! grep -v '^200 ' "$dir/client.out" || fail "another client has had errors"
+    record "$row: longest wait of another client in ms" \
+        "$(awk '{ print 1000 * $2 }' "$dir/client.out" | sort -g | tail -n 1)"
+}
+
+# measure_export_and_import KEYS VALUE_BYTES LABEL
+# Three threads of wrk share 66 connections evenly. The import begins empty.
+measure_export_and_import() {
+    start_estoraje "${size% *}"
+    fill "$1" "$2"
+    measure "$3: reads/s" read 66
+    measure_transfer "$3, export" "$3: reads/s" "$(url 1)/_export"
+    measure "$3: writes/s" write 66
+    http -o "$dir/export" "$(url 1)/_export?prefix=bench"
+
+    start_estoraje "${size% *}"
+    sync --file-system "$dir"
+    measure_transfer "$3, import" "$3: writes/s" -T "$dir/export" "$(url 1)/_import"
+    check
+}
+
+case_export() {
+    for size in '1 node' '3 nodes'; do
+        begin "estoraje, $size"
+        measure_export_and_import 100000 $KIB '1 KiB'
+        measure_export_and_import 400 $MIB '1 MiB'
+    done
+}
+
 # ---- An emulation of separate machines, which also runs only if CASES names it.
 
 start_slowed() { start_estoraje "$1" second "LD_PRELOAD=build/dilate.so SLOWER=$SLOWER"; }
