@@ -1,5 +1,5 @@
 /*
- * formats.c - Fixed examples of a log, a view and the messages between nodes.
+ * formats.c - Fixed examples of a log, a view, an export and the messages.
  *
  * Any version 5.x must read the directories of version 5.0, and work beside it.
  * So if one of these tests fails, change the server and not the example. Node a
@@ -24,6 +24,10 @@
     "15b38671 0000004b 00060a0b0c0d0e03-a1a2a3a4a5a6a7a8 f4865700 " \
     "x \nuntil 2100\n"
 #define LOG HEADER VALUE TOMBSTONE EXPIRING
+
+/* An export has the same records, in any order, but no tombstone. */
+#define EXPORT(records) \
+    "estoraje export 1\n" records "end of the export: 2 keys, sum 2c68d31b\n"
 
 /* A line of KEYS ends with the size of the value, but not before 5.2. */
 #define LISTED     "x 00060a0b0c0d0e03-a1a2a3a4a5a6a7a8 f4865700 a\n"
@@ -247,19 +251,24 @@ static FILE *coordinator_start(const char *request, FILE **client) {
     return http_has_input(lanes[0], 0) ? lanes[0] : lanes[1];
 }
 
-TEST_CASE(coordinator_sends_fixed_requests) {
-    FILE *client, *link = coordinator_start("GET /%61%2021", &client);
-
+/* Play the only holder of VALUE, while node a reads that key. */
+static void value_serve(FILE *link) {
     char *id =
         receive(link, "QUERY " ANY " " ANY " 1 0 0 0 0 0 0 0 0 a%2021\n");
     SEND(link, "HAVE %s 0 0 0 " VERSION " " SIZE " 0 0 0 0 a%%2021\n", id);
     receive(link, "FETCH " ANY " " ANY " 1 0 0 0 " SIZE " 0 0 0 0 a%2021\n");
     SEND(link, "RECORD %s 0 0 0 0 0 " SIZE " 0 0 " SIZE " 0 a%%2021\n%s", id,
          VALUE);
+}
+
+TEST_CASE(coordinator_sends_fixed_requests) {
+    FILE *client, *link = coordinator_start("GET /%61%2021", &client);
+
+    value_serve(link);
     assert_string_equal(http_finish(client).body, "hello");
 
     http_start(a, "DELETE /x", "", NULL);
-    id = receive(link, "QUERY " ANY " " ANY " 1 0 0 0 0 0 0 0 0 x\n");
+    char *id = receive(link, "QUERY " ANY " " ANY " 1 0 0 0 0 0 0 0 0 x\n");
     SEND(link, "HAVE %s 0 0 0 " VERSION " " SIZE " 0 0 0 0 x\n", id);
     receive(link, "STORE " ANY " " ANY " 1 0 0 0 " ANY " 0 0 " ANY " 0 x\n"
                   "???????? 00000041 " ANY "-" ANY " 00000001 x \n\n");
@@ -276,4 +285,48 @@ TEST_CASE(head_of_a_listing_ends_with_its_headers) {
     assert_int_equal(http_receive(client, true).status, 200);
     http_send(client, "GET /_health", "", NULL, 0);
     assert_int_equal(http_finish(client).status, 200);
+}
+
+/* ---- Exports */
+
+TEST_CASE(node_writes_and_imports_a_fixed_export) {
+    member_create();
+    file_write("a/03.log", LOG, strlen(LOG));
+    MUST("mkdir b && cp a/*.log b");
+    node_start(b);
+    char *file = http_expect(b, "GET /_export", "", NULL, 200).body;
+    if (strcmp(file, EXPORT(EXPIRING VALUE)) != 0)
+        assert_string_equal(file, EXPORT(VALUE EXPIRING));
+
+    struct node *empty = node_new("empty");
+    node_start(empty);
+    http_expect(empty, "PUT /_import", "", EXPORT(VALUE EXPIRING), 200);
+    assert_true(node_stores(empty, " 00000000 a%2021 text/plain"));
+    assert_true(node_stores(empty, " f4865700 x "));
+    expect_read(empty, "/a%2021", "hello");
+    expect_read(empty, "/x", "until 2100");
+}
+
+/* Node b has version 5.1. It lists no sizes, and has stored two keys whose
+ * paths are now reserved. Node a must not ask for those. */
+TEST_CASE(export_works_with_the_keys_of_version_5_1) {
+    const char *const pages[32] = {
+        [3] = "a%2021 00060a0b0c0d0e01-a1a2a3a4a5a6a7a8 00000000\n",
+        [7] = "_import 00060a0b0c0d0e04-a1a2a3a4a5a6a7a8 00000000\n",
+        [13] = "_export 00060a0b0c0d0e05-a1a2a3a4a5a6a7a8 00000000\n"};
+    FILE *client, *link = coordinator_start("GET /_export", &client);
+
+    for (size_t p = 0; p < COUNT(pages); p++) {
+        char *start = p == 0 ? "0" : text("%08zx00000000", p);
+        char *id = receive(
+            link, text("LIST " ANY " " ANY " 1 0 0 0 0 %s 0 0 0 \n", start));
+
+        SEND(link, "KEYS %s 0 0 0 0 0 0 %zx00000000 0 %s", id, p + 1,
+             pages[p] != NULL ? with_body("", pages[p]) : "0 0 \n");
+        if (p == 3)
+            value_serve(link);
+    }
+    assert_string_equal(http_finish(client).body,
+                        "estoraje export 1\n" VALUE
+                        "end of the export: 1 keys, sum 16b54caa\n");
 }
