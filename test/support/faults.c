@@ -11,12 +11,16 @@
  *     slow-sync        a sync takes three seconds
  *     slow-disk        a sync takes as long as a disk of 20 MB/s needs for all
  *                      that the process has written, to whichever file
+ *     slow-read        the monotonic clock gains a second for each MiB that is
+ *                      read, even if it is stopped
+ *     short-read       a read returns at most ten bytes
  *     hidden-damage    a file's byte at 5 MiB changes when it leaves the cache
  *     no-space         a write fails with ENOSPC, although the disk has space
  *     over-quota       a write fails with EDQUOT
  *     wrong-clock      the time of day is two minutes ahead
- *     stopped-clock    the monotonic clock stands still, so nothing times out;
- *                      switch this on only before the node starts
+ *     stopped-clock    the monotonic clock stands still, so nothing times out
+ *                      without pass_time(); switch this on only before the
+ *                      node starts
  *     unset-clock      the time of day stays in the first second of 1970
  *     traced-reads     the file $FAULTS.trace gets an "a" for each advice to
  *                      prefetch, an "r" for each read, and <N> for each advice
@@ -51,6 +55,7 @@
 #define SLOW_SECONDS  3
 #define BYTES_PER_US  20
 #define DAMAGE_OFFSET (5 << 20)
+#define SHORT_BYTES   10
 #define WRONG_SECONDS 120
 
 /* Call the function of libc that `name` replaces. */
@@ -180,6 +185,9 @@ ssize_t pwrite64(int fd, const void *data, size_t len, off64_t offset) {
     return REAL(pwrite64)(fd, data, len, offset);
 }
 
+/* The bytes that have been read while slow-read was on. */
+static _Atomic size_t slowly_read_bytes;
+
 ssize_t pread64(int fd, void *data, size_t len, off64_t offset) {
     const char *unreadable = getenv("UNREADABLE");
     static bool has_failed;
@@ -188,8 +196,12 @@ ssize_t pread64(int fd, void *data, size_t len, off64_t offset) {
         return failure(EIO);
     hang_if("hanging-read");
     trace_add("r");
+    if (is_on("short-read") && len > SHORT_BYTES)
+        len = SHORT_BYTES;
 
     ssize_t count = REAL(pread64)(fd, data, len, offset);
+    if (is_on("slow-read") && count > 0)
+        slowly_read_bytes += (size_t)count;
     if (unreadable == NULL || has_failed || offset == 0 || count <= 0)
         return count;
     has_failed = memmem(data, (size_t)count, unreadable, strlen(unreadable));
@@ -219,6 +231,8 @@ int clock_gettime(clockid_t id, struct timespec *now) {
     if (id == CLOCK_REALTIME && is_on("wrong-clock"))
         now->tv_sec += WRONG_SECONDS;
     if (id == CLOCK_MONOTONIC && is_on("stopped-clock"))
-        *now = (struct timespec){.tv_sec = 1};
+        *now = (struct timespec){.tv_sec = 1 + passed_seconds()};
+    if (id == CLOCK_MONOTONIC)
+        now->tv_sec += (time_t)(slowly_read_bytes >> 20);
     return 0;
 }
