@@ -63,6 +63,26 @@ TEST_CASE(hanging_disk_holds_up_neither_repair_nor_a_move) {
     load_finish();
 }
 
+/* A node that took a short read for the end of a file would exit. */
+TEST_CASE(short_reads_are_not_taken_for_corruption) {
+    cluster_start("abc");
+    batch_put(a, old_keys);
+    batch_await(c, old_keys);
+    node_fault(c, "short-read", true);
+    batch_expect(c, old_keys);
+
+    /* Scrubbing verifies a header between any two reloads of small logs. */
+    node_fault(c, "traced-reads", true);
+    WITHIN_MINUTES(2, occurrences(file_read("c.trace", NULL), "<") >= 2);
+    node_fault(c, "traced-reads", false);
+
+    /* A start reads the id, the view, the generation, and all of each log. */
+    node_stop(c);
+    cluster_add("c");
+    assert_int_equal(node_logged(c, "unfinished write"), 0);
+    batch_expect(c, old_keys);
+}
+
 /* ---- Cold values. We time nothing, but look at the order of the calls. */
 
 /* Let a node receive many reads at one moment, and return its trace. */
