@@ -398,3 +398,99 @@ TEST_CASE(nodes_may_swap_their_addresses) {
     cluster_add("abc");
     batch_expect(b, old_keys);
 }
+
+/* ---- Progress. A move stands still while its partitions have no quorum. */
+
+static const struct batch stored = {"/stored/", 100, 10000};
+
+/* Return whether the status of node a has these sizes for the named node. */
+static bool status_has_sizes(const char *name, double bytes, double missing) {
+    char *json = json_get(a, "/_cluster_status");
+    char *entry = strstr(json, text("\"name\":\"%s\"", name));
+    char *sizes = text("\"bytes\":%.0f,\"missing_bytes\":%.0f", bytes, missing);
+
+    if (entry == NULL)
+        return false;
+    *strchr(entry, '}') = '\0';
+    return strcmp(strstr(entry, "\"bytes\""), sizes) == 0;
+}
+
+/* Wait until that status and a node's own metrics both have these sizes. */
+static void await_sizes(const struct node *node, double bytes, double missing) {
+    WAIT_UNTIL(status_has_sizes(node->name, bytes, missing));
+    WAIT_UNTIL(node_metric(node, "live_bytes") == bytes &&
+               node_metric(node, "missing_bytes") == missing);
+}
+
+/* Start three nodes with the same records, and return the size of those. */
+static double cluster_start_with_records(void) {
+    cluster_start("abc");
+    batch_put(a, stored);
+    batch_put(a, stored); /* The first values are now garbage. */
+    batch_await(a, stored);
+
+    double bytes = node_metric(a, "live_bytes");
+    assert_in_range(bytes, 1000000, 1020000);
+    await_sizes(b, bytes, 0);
+    await_sizes(c, bytes, 0);
+    return bytes;
+}
+
+TEST_CASE(sizes_show_what_a_join_and_a_removal_have_yet_to_bring) {
+    double all_bytes = cluster_start_with_records();
+
+    cluster_kill("bc");
+    node_spawn(d);
+    WAIT_UNTIL(is_listening(d) && node_metric(d, "missing_bytes") > 0);
+    double share_bytes = node_metric(d, "missing_bytes");
+    await_sizes(d, 0, share_bytes);
+    await_sizes(a, all_bytes, 0);
+    cluster_add("bc");
+    await_sizes(d, share_bytes, 0);
+
+    /* The partitions that d gains are on a, b and c. */
+    cluster_kill("bc");
+    assert_int_equal(remove_node(a, "b"), 200);
+    await_sizes(d, share_bytes, all_bytes - share_bytes);
+    cluster_add("c");
+    await_sizes(d, all_bytes, 0);
+}
+
+TEST_CASE(sizes_and_the_log_show_what_a_refill_has_yet_to_bring) {
+    double all_bytes = cluster_start_with_records();
+
+    cluster_kill("bc");
+    MUST("rm c/1?.log");
+    int64_t started_at = now_ms();
+    node_spawn(c);
+    WAIT_UNTIL(is_listening(c));
+    double kept_bytes = node_metric(c, "live_bytes");
+    assert_in_range(kept_bytes, 1, all_bytes - 1);
+    await_sizes(c, kept_bytes, all_bytes - kept_bytes);
+
+    pass_time(35);
+    WAIT_UNTIL(node_logged(c, "receiving data") >= 3);
+    cluster_add("b");
+    await_sizes(c, all_bytes, 0);
+    int count = node_logged(c, "receiving data");
+    assert_in_range(count, 3, (35 + (now_ms() - started_at) / 1000) / 10 + 1);
+    pass_time(25);
+    assert_int_equal(node_logged(c, "receiving data"), count);
+    assert_int_equal(node_logged(a, "receiving data"), 0);
+}
+
+/* Node a never hears from d, which does not listen at its address. */
+TEST_CASE(dead_node_keeps_its_size_and_its_replacement_does_not_inherit_it) {
+    double all_bytes = cluster_start_with_records();
+
+    node_kill(c);
+    await_unreachable(a, 1);
+    put(a, "/missed", "value");
+    WAIT_UNTIL(node_stores(a, "missed"));
+    assert_true(status_has_sizes("c", all_bytes, 0));
+
+    d->flags =
+        text("%s -name c -replace -host 127.0.0.2 -listen 127.0.0.1", d->flags);
+    node_spawn(d);
+    WAIT_UNTIL(status_has_sizes("c", 0, node_metric(a, "live_bytes")));
+}

@@ -287,6 +287,22 @@ TEST_CASE(head_of_a_listing_ends_with_its_headers) {
     assert_int_equal(http_finish(client).status, 200);
 }
 
+static bool describes_b_with(const char *part) {
+    char *json = http(a, "GET /_nodes_discovery", "", NULL).body;
+
+    return strstr(strstr(json, "\"b\""), part) != NULL;
+}
+
+TEST_CASE(pong_has_the_sizes_of_the_logs_or_none) {
+    FILE *client, *link = coordinator_start("GET /x", &client);
+
+    SEND(link, "PONG 0 %s 0 0 0 0 0 0 0 %s", wall_time(),
+         with_body("", LOG_SIZES));
+    WAIT_UNTIL(describes_b_with("\"reachable\":true,\"bytes\":228,"));
+    SEND(link, "PONG 0 %s 0 0 0 0 0 0 0 0 0 \n", wall_time());
+    WAIT_UNTIL(describes_b_with("\"reachable\":true,\"bytes\":0,"));
+}
+
 /* ---- Exports */
 
 TEST_CASE(node_writes_and_imports_a_fixed_export) {

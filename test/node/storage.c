@@ -153,6 +153,26 @@ TEST_CASE(unset_clock_neither_expires_nor_revives_keys) {
     }
 }
 
+/* One log has all the data, and takes 35 seconds to read. */
+TEST_CASE(long_start_logs_its_progress_every_ten_seconds) {
+    struct node *node = node_run_without_timeouts("");
+
+    put(node, "/key", text("large%s", repeated('v', MIB)));
+    path = node_log_with(node, "large");
+    node_restart(node);
+    assert_int_equal(node_logged(node, "still reading"), 0);
+
+    node_stop(node);
+    MUST("sed 1d %s >record && for i in $(seq 34); do cat record; done >>%s",
+         path, path);
+    node_fault(node, "slow-read", true);
+    node_start(node);
+    assert_int_equal(node_logged(node, "still reading"), 3);
+
+    /* Each line has a different amount. */
+    MUST("[ $(grep -o 'still reading.*' a.log | uniq | wc -l) = 3 ]");
+}
+
 /* ---- Corruption */
 
 /* Only the last seconds before a crash may pass for a torn write. */
