@@ -96,6 +96,23 @@ TEST_CASE(frozen_or_starved_node_goes_unnoticed) {
     load_finish();
 }
 
+/* Node c cannot store the new values, and the listings have to hear from c. */
+TEST_CASE(listing_has_the_newest_sizes_beside_a_lagging_replica) {
+    cluster_start("abc");
+    put(a, "/grown", "short");
+    put(a, "/shrunk", "old-and-long");
+    WAIT_UNTIL(node_stores(c, "short") && node_stores(c, "old-and-long"));
+    node_fault(c, "no-space", true);
+    put(a, "/grown", "new-and-long");
+    put(a, "/shrunk", "new");
+    node_kill(b);
+    for (const char *name = "ac"; *name != '\0'; name++) {
+        expect_read(node_named(*name), "/?list&sizes&prefix=g", "12 grown\n");
+        expect_read(node_named(*name), "/?list&sizes&prefix=s", "3 shrunk\n");
+    }
+    assert_false(node_stores(c, "new"));
+}
+
 /* A clock that is ahead must not make the value expire for good, and must not
  * give a write a version that later ones cannot beat. */
 TEST_CASE(node_with_a_wrong_clock_is_left_out) {
@@ -180,6 +197,25 @@ TEST_CASE(partition_without_two_replicas_waits_for_one_of_them) {
     WAIT_UNTIL(is_ready(a) && is_ready(b));
     expect_read(a, stranded, "value");
     load_finish();
+}
+
+/* Partition 0 keeps a quorum, so the response begins before the listing comes
+ * to a partition that is on both dead nodes. */
+TEST_CASE(log_says_why_a_listing_has_broken_off) {
+    cluster_start("abcd");
+    http_expect_many(a, "PUT /key", "", 200, 200);
+    char *first = strtok(strstr(json_get(a, "/_cluster_status"), "[["), "]");
+    bool is_on_c_and_d = strchr(first, 'c') && strchr(first, 'd');
+    const char *dead = is_on_c_and_d ? "ab" : "cd";
+    struct node *asked = is_on_c_and_d ? c : a;
+
+    cluster_kill(dead);
+    FILE *listing = http_start(asked, "GET /?list", "", NULL);
+    assert_true(http_has_input(listing, PATIENCE_MS));
+    WITHIN_MINUTES(1, node_logged(asked, "broken off") == 1);
+    assert_int_equal(http_finish(listing).status, 0);
+    MUST("grep -q 'broken off.* %c is unreachable' %s.log", dead[0],
+         asked->name);
 }
 
 /* A read must wait too. A power failure could undo the value that it saw. */

@@ -263,6 +263,17 @@ TEST_CASE(listing_matches_a_decoded_prefix_and_encodes_its_keys) {
           {"GET /?list&prefix=..", "", 200, "%2E%2E\n"});
 }
 
+TEST_CASE(listing_shows_the_size_of_each_value_on_request) {
+    STEPS({"PUT /a%20b", TYPE("a/b") TTL("3600"), 200, repeated('v', 70000)},
+          {"PUT /empty", "", 200, ""},
+          {"GET /?list&prefix=a&sizes", "", 200, "70000 a%20b\n"},
+          {"GET /?sizes=&prefix=e&list", "", 200, "0 empty\n"},
+          {"PUT /a%20b", "", 200, "abc"},
+          {"DELETE /empty", "", 200},
+          {"GET /?list&sizes", "", 200, "3 a%20b\n"},
+          {"GET /?sizes", "", 400});
+}
+
 TEST_CASE(standalone_node_describes_itself_and_cannot_be_removed) {
     STEPS({"GET /", "", 200, NULL, "?list"},
           {"GET /_health", "", 200},
@@ -309,13 +320,34 @@ TEST_CASE(latest_write_decides_when_a_key_expires) {
     for (int status = 200; status != 404; sleep_ms(5)) {
         bool must_be_gone = now_ms() > gone_by;
 
-        status = http_status(node, "GET /shortened", NULL);
+        struct response response = http(node, "GET /shortened", "", NULL);
+        status = response.status;
         EXPECT(status == 404 || !must_be_gone, "the key is still there");
+        if (status == 200)
+            assert_string_equal(response_header(response, "TTL"), "1");
     }
     EXPECT(now_ms() >= sent_at + 1000, "the key has expired early");
     expect_read(node, "/?list&prefix=s", "");
     expect_read(node, "/permanent", "2");
     expect_read(node, "/renewed", "2");
+}
+
+TEST_CASE(read_tells_how_many_seconds_a_key_has_left) {
+    const char *const lines[] = {"GET /key", "HEAD /key"};
+    struct node *node = node_run("");
+    int64_t sent_at = now_ms();
+
+    http_expect(node, "PUT /key", TTL("1000"), "1", 200);
+    pass_time(20);
+    for (size_t i = 0; i < COUNT(lines); i++) {
+        struct response response = http_expect(node, lines[i], "", NULL, 200);
+        int64_t real_seconds = (now_ms() - sent_at) / 1000 + 1;
+
+        assert_in_range(atoi(response_header(response, "TTL")),
+                        980 - real_seconds, 980);
+    }
+    put(node, "/key", "2");
+    assert_null(strstr(http(node, "GET /key", "", NULL).head, "TTL"));
 }
 
 TEST_CASE(keys_expire_while_the_node_is_down) {
@@ -331,7 +363,7 @@ TEST_CASE(keys_expire_while_the_node_is_down) {
     expect_read(node, "/?list", "later\n");
 }
 
-/* ---- Listings of odd keys, and long listings */
+/* ---- Listings of odd keys, listings with sizes, and long listings */
 
 /* curl removes dot segments from a URL, and expands brackets and braces. */
 TEST_CASE(curl_can_read_each_listed_key) {
@@ -350,6 +382,16 @@ TEST_CASE(curl_can_read_each_listed_key) {
     for (size_t i = 0; i < COUNT(keys); i++)
         EXPECT(occurrences(file_read("curl.log", NULL), text("(%zu)", i)) == 1,
                "curl did not read %s exactly once", keys[i]);
+}
+
+/* A node that read a value would exit. */
+TEST_CASE(sizes_outlast_a_restart_and_cost_no_read) {
+    struct node *node = node_run("");
+
+    put(node, "/key", "value");
+    node_restart(node);
+    node_fault(node, "failing-read", true);
+    expect_read(node, "/?list&sizes", "5 key\n");
 }
 
 /* So many keys of 1 KB are more than the buffers of a socket hold. */
@@ -410,6 +452,12 @@ TEST_CASE(listing_that_breaks_off_looks_broken) {
         node_restart(node);
         assert_int_equal(http_receive(connection, false).status, 0);
     }
+
+    /* If the node gives up on a client, only its log can say why. The minute
+     * begins only once the buffers of the socket are full. */
+    FILE *stalled = listing_start(node, "1.1");
+    WAIT_UNTIL((pass_time(10), node_logged(node, "broken off: its client")));
+    assert_int_equal(http_receive(stalled, false).status, 0);
 }
 
 /* ---- Metrics */
@@ -428,6 +476,9 @@ TEST_CASE(metrics_describe_requests_for_keys_and_the_logs) {
         {"request_seconds", "_sum [0-9.]*[1-9][0-9]*"},
         {"keys", " 2"},
         {"log_bytes", " 7[0-9]{5}"},
+        {"live_bytes", " 700[0-9]{3}"},
+        {"missing_bytes", " 0"},
+        {"buffer_bytes", " 0"},
         {"unconfirmed_records", " 0"},
         {"unavailable_partitions", " 0"},
         {"unreachable_nodes", " 0"},
