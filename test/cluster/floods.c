@@ -99,6 +99,38 @@ TEST_CASE(cluster_heals_after_a_flood_on_slow_disks) {
     flood_finish(CLIENTS);
 }
 
+/* The uploaders are faster than the disk, and would take all memory that gets
+ * free. The clock stands still, so we measure the readers' wait in uploads. */
+TEST_CASE(slow_readers_get_their_values_beside_a_flood_of_uploads) {
+    enum { UPLOADERS = 48, READERS = 20 };
+    struct node *node = node_run_without_timeouts("");
+    char *value = repeated('v', 16 * MIB);
+    FILE *readers[READERS];
+
+    put(node, "/large", value);
+    file_write("value", value, strlen(value));
+    node_fault(node, "slow-disk", true);
+    for (int i = 0; i < UPLOADERS; i++)
+        process_start("exec curl -s -T value '127.0.0.1:%d/flood/%d/[1-9]'",
+                      node->port, i);
+    WAIT_UNTIL(node_metric(node, "keys") > 8);
+
+    double keys_max = node_metric(node, "keys") + UPLOADERS;
+    for (int i = 0; i < READERS; i++)
+        readers[i] = http_start(node, "GET /large", "", NULL);
+    for (int i = 0; i < READERS; i++) {
+        while (!http_has_input(readers[i], 100))
+            EXPECT(node_metric(node, "keys") < keys_max, "reader %d waits", i);
+    }
+    for (int i = 0; i < READERS; i++) {
+        struct response response = http_finish(readers[i]);
+
+        assert_int_equal(response.status, 200);
+        assert_int_equal(response.len, 16 * MIB);
+        response_free(response);
+    }
+}
+
 TEST_CASE(node_that_runs_out_of_memory_says_so) {
     struct node *node = node_new("a");
 

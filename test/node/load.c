@@ -188,6 +188,53 @@ TEST_CASE(twenty_five_slow_transfers_hold_up_nobody) {
     }
 }
 
+/* The ranges add up to 320 MiB, and their values to twice as much. A smaller
+ * range would vanish into the buffers of its socket. */
+TEST_CASE(slow_reader_of_a_range_holds_only_that_range) {
+    struct node *node = node_run_without_timeouts("");
+    FILE *readers[40];
+
+    assert_int_equal(upload(node, "PUT /large", VALUE_MAX), 200);
+    for (size_t i = 0; i < COUNT(readers); i++) {
+        readers[i] =
+            http_start(node, "GET /large", "Range: bytes=-8388608\r\n", NULL);
+        assert_true(http_has_input(readers[i], PATIENCE_MS));
+    }
+    assert_int_equal(upload(node, "PUT /other", MIB), 200);
+    assert_in_range(node_metric(node, "buffer_bytes"), 0, 400 * MIB);
+
+    struct response range = http_finish(readers[0]);
+    assert_int_equal(range.status, 206);
+    assert_int_equal(range.len, 8 * MIB);
+    assert_true(memcmp(range.body, noise + 8 * MIB, range.len) == 0);
+    for (size_t i = 1; i < COUNT(readers); i++)
+        fclose(readers[i]);
+}
+
+/* The readers want more memory than there is, so the last ones time out. */
+TEST_CASE(refusal_and_a_metric_name_the_buffers_that_slow_readers_fill) {
+    enum { READERS = 40, AT_ONCE = 34 };
+    struct node *node = node_run_without_timeouts("");
+    FILE *readers[READERS];
+
+    assert_int_equal(upload(node, "PUT /large", VALUE_MAX), 200);
+    for (int i = 0; i < READERS; i++) {
+        readers[i] = transfer_begin(node, DOWNLOAD);
+        if (i < AT_ONCE)
+            assert_true(http_has_input(readers[i], PATIENCE_MS));
+    }
+    assert_in_range(node_metric(node, "buffer_bytes"), AT_ONCE * VALUE_MAX,
+                    1024 * MIB);
+    pass_time(10);
+    struct response refusal = http_receive(readers[READERS - 1], false);
+    assert_int_equal(refusal.status, 503);
+    EXPECT(strstr(refusal.body, "buffers") != NULL, "it got %s", refusal.body);
+
+    for (int i = 0; i < READERS; i++)
+        fclose(readers[i]);
+    WAIT_UNTIL(node_metric(node, "buffer_bytes") == 0);
+}
+
 /* These uploads take all the memory for transfers. */
 TEST_CASE(upload_that_has_arrived_does_not_wait_for_slow_ones) {
     struct node *node = node_run_without_timeouts("");
@@ -276,6 +323,27 @@ TEST_CASE(waiting_upload_gets_503_if_its_client_goes_or_the_node_stops) {
     expect_exit(node, 0, "stopped");
     node_start(node);
     expect_read(node, "/refused", NULL);
+}
+
+/* The slow uploads take all the memory for transfers. More clients give up
+ * behind them than the node has descriptors. */
+TEST_CASE(uploads_that_are_abandoned_while_they_wait_are_dropped) {
+    struct node *node = node_new("a");
+    FILE *uploads[40];
+
+    node->prefix = "sh -c 'ulimit -n 512 && exec \"$@\"' sh";
+    node_fault(node, "stopped-clock", true);
+    node_start(node);
+    for (size_t i = 0; i < COUNT(uploads); i++) {
+        uploads[i] = transfer_begin(node, UPLOAD);
+        http_expect(node, "GET /_health", "", NULL, 200);
+    }
+    for (int i = 0; i < 600; i++) {
+        fclose(transfer_begin(node, UPLOAD));
+        expect_read(node, "/absent", NULL);
+    }
+    for (size_t i = 0; i < COUNT(uploads); i++)
+        fclose(uploads[i]);
 }
 
 /* These values are not large, but their buffers are. */
