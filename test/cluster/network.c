@@ -136,6 +136,34 @@ TEST_CASE(broken_link_goes_unnoticed) {
     load_finish();
 }
 
+/* Each connection with c is reset after 4 MB, and is back at once. So c is
+ * never down, but cannot get the value. */
+TEST_CASE(value_that_a_link_cannot_carry_is_counted_and_not_sent_nonstop) {
+    const char *reset =
+        "ct bytes gt 4000000 meta l4proto tcp reject with tcp reset";
+
+    network_create();
+    if (shell("nft -c add rule ip router forward %s 2>nft.log", reset) != 0)
+        test_skip("this system's nft cannot track connections");
+    cluster_add("abc");
+    WAIT_UNTIL(node_metric(a, "unconfirmed_records") == 0);
+    network_break(a, c, reset);
+    network_break(b, c, reset);
+    put(a, "/key", repeated('v', 8 * MIB));
+    WAIT_UNTIL(node_metric(a, "unconfirmed_records") == 1);
+
+    /* This takes three attempts, so a or b has to pause between two of them. */
+    int64_t began_at = now_ms();
+    size_t bytes = cluster_io("c", "rchar:");
+    WAIT_UNTIL(cluster_io("c", "rchar:") - bytes > 10 * MIB);
+    assert_true(now_ms() - began_at > MOMENT_MS);
+    assert_true(node_metric(c, "keys") == 0);
+
+    network_repair();
+    WITHIN_MINUTES(2, node_metric(c, "keys") == 1 &&
+                          node_metric(a, "unconfirmed_records") == 0);
+}
+
 /* For a machine that is off, a router sometimes says nothing, and sometimes
  * that the machine or its network is unreachable. */
 TEST_CASE(etcd_whose_machine_is_off_is_logged_once) {
