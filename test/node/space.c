@@ -94,21 +94,42 @@ TEST_CASE(steady_overwrites_do_not_fill_the_disk) {
 /* XFS sets space aside behind a file that grows, and counts that as used. This
  * disk has 336 MiB, of which 314 are free. The first round fills all but the
  * reserve and three average logs. The second fills half of the disk, and then
- * overwrites more than would fit without compaction. In the third, no write
- * waits for a sync. */
+ * overwrites more than would fit without compaction.
+ *
+ * A write may get 507 for a moment, until the node has trimmed or compacted its
+ * logs. XFS itself would give that space back only after five minutes. */
 TEST_CASE(xfs_is_not_full_before_its_reserve) {
-    const int keys[] = {440, 336, 440}, writes[] = {440, 550, 440};
+    const int keys[] = {440, 336}, writes[] = {440, 550};
     char *value = repeated('v', MIB / 2);
 
     for (size_t i = 0; i < COUNT(keys); i++) {
         struct node *node = node_new(text("node%zu", i));
 
         disk_create_xfs(node, 400);
-        node->flags = i == 2 ? "-sync second" : "";
         node_start(node);
-        for (int j = 0; j < writes[i]; j++)
-            put(node, text("/%d", j % keys[i]), value);
+        for (int j = 0; j < writes[i]; j++) {
+            char *line = text("PUT /%d", j % keys[i]);
+            int status;
+
+            WAIT_UNTIL((status = http_status(node, line, value)) != 507);
+            assert_int_equal(status, 200);
+        }
     }
+}
+
+/* Only a synced log can be trimmed. No write waits for a sync here, and the
+ * next second never comes. The values take 200 MiB. */
+TEST_CASE(xfs_gets_its_space_back_before_the_next_periodic_sync) {
+    struct node *node = node_new("a");
+    char *value = repeated('v', MIB / 2);
+
+    disk_create_xfs(node, 400);
+    node->flags = "-sync second";
+    node_fault(node, "stopped-clock", true);
+    node_start(node);
+    for (int i = 0; i < 400; i++)
+        put(node, text("/%d", i), value);
+    WAIT_UNTIL(atoi(output("du -Lsm a")) < 205);
 }
 
 TEST_CASE(full_disk_survives_a_crash_and_can_be_emptied) {
