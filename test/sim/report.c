@@ -96,7 +96,7 @@ void report(int key, const struct operation *op, const char *format, ...) {
 
     printf("SEED=%ld: ", seed);
     if (op != NULL)
-        printf("#%d, a %s of %s at %c, ", op->id, method_names[op->method],
+        printf("#%d, the %s of %s at %c, ", op->id, method_names[op->method],
                key_names[key], op->node);
     print_line("%s", text);
     if (key != NO_KEY)
