@@ -13,7 +13,7 @@
  *
  * No input may cause a memory error, undefined behaviour, a failed assertion or
  * an endless loop, and no client or peer may make a node exit with an error. A
- * salvage must pass the checks in the section "Salvage".
+ * salvage and an import must pass the checks in the sections of those names.
  *
  * To repeat a failure, and to see what the node logs and sends:
  *
@@ -23,11 +23,13 @@
 #include "fuzz.h"
 
 #include <assert.h>
+#include <ctype.h>
 #include <errno.h>
 #include <setjmp.h>
 #include <stdbool.h>
 #include <string.h>
 #include <sys/mman.h>
+#include <sys/param.h>
 
 #include "../../ring.c"
 
@@ -44,6 +46,7 @@
 #define RESTART "\xe6" /* The node crashes, and starts again. */
 #define WAIT    "\xe7" /* 100 seconds pass. */
 #define FULL    "\xe8" /* The disk becomes full, or has room again. */
+#define IMPORT  "\xe9" /* The client imports the text, and the input ends. */
 
 /* These marks are for use within a text. */
 #define END           "\xf0"
@@ -56,6 +59,7 @@
 #define NOW           "\xf7" /* The wall clock. */
 #define LONG          "\xf8" /* 250 times x. */
 #define HUGE          "\xf9" /* 66,000 times x, so two make a large value. */
+#define LAST_LINE     "\xfa" /* That of an export, for the text so far. */
 
 /* Every random number is ID, and so that is the id of the node a. */
 #define ID    "1111111111111111"
@@ -79,6 +83,7 @@
 #define HTTP           " HTTP/1.1\r\n"
 #define GET(path)      CLIENT "GET /" path HTTP "\r\n"
 #define PUT            CLIENT "PUT /x" HTTP "Content-Length: 1\r\n\r\n1"
+#define FIRST_LINE     "estoraje export 1\n"
 #define RANGE(kvs) \
     "HTTP/1.0 200 OK\r\n\r\n{\"responses\":[{\"response_range\":{" kvs "}}]}"
 #define KVS(base64) "\"kvs\":[{\"value\":\"" base64 "\"}]"
@@ -94,12 +99,25 @@ static const struct target {
      CLIENT "POST /a%20b?c" HTTP "TTL: 5\r\nContent-Type: a/b\r\n"
             "Expect: 100-continue\r\nTransfer-Encoding: chunked\r\n\r\n"
      CLIENT "2;x\r\nfo\r\n3\r\nund\r\n0\r\nA: " LONG "\r\n\r\n"
-     PUT GET("?list&prefix=a+") GET("_metrics") GET("_nodes/x")
+     PUT GET("?list&sizes&prefix=a+") GET("_metrics") GET("_nodes/x")
+     GET("_export?prefix=a")
+     CLIENT "PUT /_import" HTTP "Content-Length: 58\r\n\r\n"
+            FIRST_LINE LAST_LINE
      CLIENT "HEAD http://a/x" HTTP "If-None-Match: W/\"1\", *\r\n\r\n"
      CLIENT "DELETE /x HTTP/1.0\r\nConnection: keep-alive\r\n\r\n"
      CLIENT "GET /a%20b" HTTP "Range: bytes=-9\r\nIf-Range: x\r\n\r\n"
      CLIENT "GET /a%20b" HTTP "Range: bytes=1-3\r\n\r\n" WAIT,
      "\r\n\r\noun"},
+
+    {"import", false, false, IMPORT FULL,
+     IMPORT FIRST_LINE /* Nothing repairs the checksum of the first record. */
+            "e3059c2a 00000050 0006640955290221-cd06959ee4f39b20 00000000 x "
+            "text/plain\nhello\n"
+            RECORD(VERSION(1) " 00001000 _nodes%20" LONG " a/b; c=d\n\n")
+            RECORD(VERSION(2) " 00000001 deleted \n\n")
+            RECORD(VERSION(4) " 00000000 _healthy " LONG "\n1\n")
+            LAST_LINE,
+     "imported 3 keys\n"},
 
     {"peer", true, false, CLIENT REQUEST REPLY WAIT FULL,
      REQUEST MESSAGE("STORE 1 " NOW " 1 0 0 0 40 0 0 y\n"
@@ -117,11 +135,18 @@ static const struct target {
              MESSAGE("FETCH 5 " NOW " 0 0 0 0 0 0 0 x\n")
      CLIENT "HEAD /x" HTTP "\r\n"
      REPLY MESSAGE("HAVE " OP_ID " 0 0 0 8 1 203e4 0 0 x\n")
-     GET("?list")
-     REPLY MESSAGE("KEYS " OP_ID " 0 0 0 0 0 0 100000000 0 \n"
-                   "x 8-1 0\nz 1-1 1\n")
+     REPLY MESSAGE("PONG 0 " NOW " 0 0 0 0 0 0 0 \n" "0 203e4 ")
+     GET("_nodes/x") GET("?list&sizes")
+     REPLY MESSAGE("KEYS " OP_ID " 0 0 0 0 0 0 100000000 0 \n")
+     REPLY MESSAGE("KEYS " OP_ID " 0 0 0 0 0 0 200000000 0 \n"
+                   "x 8-1 0 203a0\nz 1-1 1\n")
+     GET("_export")
+     REPLY MESSAGE("KEYS " OP_ID " 0 0 0 0 0 0 100000000 0 \n")
+     REPLY MESSAGE("KEYS " OP_ID " 0 0 0 0 0 0 200000000 0 \n" "x 9-1 0 5\n")
+     REPLY MESSAGE("HAVE " OP_ID " 0 0 0 8 1 203e4 0 0 x\n")
+     REPLY MESSAGE("HAVE " OP_ID " 0 0 0 8 1 203e4 0 0 x\n")
      PUT WAIT,
-     "Content-Length: 132000"},
+     "end of the export: 1 keys"},
 
     {"log", false, true, CLIENT WRITE RESTART WAIT FULL,
      WRITE "01.log\n" HEADER("estoraje 4 partition 01 synced 0000000000000200 ")
@@ -182,6 +207,10 @@ static void text_insert(struct text *text, size_t offset, const char *format,
     memcpy(text->data + offset, word, len);
 }
 
+static bool starts_with(const char *text, const char *start) {
+    return strncmp(text, start, strlen(start)) == 0;
+}
+
 static uint32_t text_checksum(const struct text *text, size_t start) {
     return (uint32_t)ring_hash(0, text->data + start, text->len - start);
 }
@@ -219,6 +248,36 @@ static void text_seal_message(struct text *text, size_t start) {
     text_insert(text, key_at, "%llx ", body_len);
     text_insert(text, start, "%08llx ",
                 (uint32_t)ring_hash(0, line, text->len - start - body_len));
+}
+
+/* What the last line of an export says of its records. */
+struct tally {
+    unsigned count;
+    uint32_t sum;
+};
+
+static void tally_add(struct tally *tally, const char *record) {
+    tally->count++;
+    tally->sum += (uint32_t)strtoul(record, NULL, 16);
+}
+
+/* Return the last line. It is valid until the next call. */
+static const char *tally_line(struct tally tally) {
+    static char line[64];
+
+    sprintf(line, "end of the export: %u keys, sum %08x\n", tally.count,
+            tally.sum);
+    return line;
+}
+
+/* Tally the lines that begin with a checksum, whether or not it is right. */
+static struct tally text_tally(const struct text *text) {
+    struct tally tally = {0};
+
+    for (const char *at = text->data; (at = strchr(at, '\n')) != NULL; at++)
+        if (strspn(at + 1, "0123456789abcdef") == strlen("checksum"))
+            tally_add(&tally, at + 1);
+    return tally;
 }
 
 /* Do what a mark asks for with the part of a text from `start` on. */
@@ -264,6 +323,10 @@ static void text_expand(struct text *text) {
                         byte == NOW[0] ? now_us : latest_op_id);
         } else if (byte == LONG[0] || byte == HUGE[0]) {
             text_add(text, filler, byte == LONG[0] ? 250 : sizeof filler);
+        } else if (byte == LAST_LINE[0]) {
+            const char *line = tally_line(text_tally(text));
+
+            text_add(text, line, strlen(line));
         } else {
             text_add(text, &byte, 1);
         }
@@ -373,7 +436,7 @@ static struct process {
     int far_ends[1024]; /* Our end of each socket of the node. */
     int port;           /* The node has last looked this one up. */
     int listener, unaccepted, etcd_caller;
-    int client, link_from_b, links_to_b[4], latest_link;
+    int client, importer, link_from_b, links_to_b[4], latest_link;
 } process;
 
 static jmp_buf end_of_process;
@@ -586,8 +649,8 @@ static void peer_serve(int *link) {
         } else if (has_verb(line, "PING ")) {
             static struct text pong;
 
-            pong.len = (size_t)sprintf(pong.data,
-                                       "PONG 0 %llx 0 0 0 0 0 0 0 \n", now_us);
+            pong.len = (size_t)sprintf(
+                pong.data, "PONG 0 %llx 0 0 0 0 0 0 0 \n0 40 ", now_us);
             text_seal_message(&pong, 0);
             write(*link, pong.data, pong.len);
         } else if (sscanf(line, "%*8[0-9a-f] %*5[A-Z] %llx", &id) == 1) {
@@ -611,6 +674,158 @@ static void peer_send(const struct text *text) {
                 is_view ? "" : view_message.data);
     }
     write(process.link_from_b, text->data, text->len);
+}
+
+/* ---- Import. The logs are empty before it, so all that they have afterwards
+ * is from its file. These checks follow the documents, and share no code with
+ * the server's parsers. */
+
+static struct text import_file;
+
+struct record {
+    size_t bytes;
+    unsigned expiry;
+    char key[2048], type[2048];
+};
+
+/* Parse the record at an offset. Return false unless an intact one is there. */
+static bool record_at(const struct text *text, size_t offset,
+                      struct record *r) {
+    const char *line = text->data + offset;
+    char checksum[16];
+    int key_end = 0;
+
+    if (offset >= text->len)
+        return false;
+    sscanf(line, "%*8x %8zx %*16x-%*16x %8x%*1[ ]%2047[^ \n]%n", &r->bytes,
+           &r->expiry, r->key, &key_end);
+    if (key_end == 0 || r->bytes <= (size_t)key_end ||
+        r->bytes > text->len - offset)
+        return false;
+    r->type[0] = '\0';
+    sscanf(line + key_end, "%*1[ ]%2047[^\n]", r->type);
+
+    size_t skipped = strlen("checksum ");
+    sprintf(checksum, "%08x ",
+            (uint32_t)ring_hash(0, line + skipped, r->bytes - skipped));
+    return starts_with(line, checksum) && line[r->bytes - 1] == '\n';
+}
+
+static bool has_expired(const struct record *r) {
+    return r->expiry != 0 && r->expiry <= now_us / 1000000;
+}
+
+static bool is_plain(unsigned char byte) {
+    return isalnum(byte) || (byte != 0 && strchr("/-._~!$&'()*+,;=:@", byte));
+}
+
+/* A key is no reserved path, and has only one spelling. */
+static void check_key(const char *key) {
+    static const char *const reserved[] = {
+        "_health", "_ready",  "_metrics",         "_cluster_status",
+        "_export", "_import", "_nodes_discovery", "_nodes_discovery_plain"};
+
+    assert(strlen(key) <= 1024 && !starts_with(key, "_nodes/"));
+    for (size_t i = 0; i < COUNT(reserved); i++)
+        assert(strcmp(key, reserved[i]) != 0);
+    for (; *key != '\0'; key++) {
+        unsigned char byte;
+
+        if (is_plain((unsigned char)*key))
+            continue;
+        assert(*key == '%' && strspn(key + 1, "0123456789ABCDEF") >= 2);
+        sscanf(key + 1, "%2hhx", &byte);
+        assert(!is_plain(byte));
+    }
+}
+
+/* A type is the value of a header, and is none of the two for forms. */
+static void check_type(const char *type) {
+    size_t len = strlen(type);
+
+    assert(len <= 255);
+    assert(len == 0 || (!isblank(type[0]) && !isblank(type[len - 1])));
+    for (size_t i = 0; i < len; i++)
+        assert(type[i] == '\t' || !iscntrl((unsigned char)type[i]));
+    assert(strcasestr(type, "multipart/form-data") != type);
+    assert(strcasecmp(type, "application/x-www-form-urlencoded") != 0);
+}
+
+/* Check that PUTs could have made each record of a log, and add their keys to a
+ * list of lines. Only padding may follow the records. */
+static void check_log(const char *name, struct text *keys) {
+    static struct text log;
+    struct record r;
+
+    file_load(name, &log);
+    size_t offset = strcspn(log.data, "\n") + 1;
+    for (; record_at(&log, offset, &r); offset += r.bytes) {
+        check_key(r.key);
+        check_type(r.type);
+        assert(!has_expired(&r));
+        text_add(keys, r.key, strlen(r.key));
+        text_add(keys, "\n", 1);
+    }
+    assert(log.data[offset] == '\0' || log.len == sizeof log.data - 1);
+}
+
+/* Check that the file is whole and intact, and that its keys are written. */
+static void check_success(const char *response, const struct text *keys) {
+    size_t offset = strlen(FIRST_LINE);
+    struct tally tally = {0};
+    unsigned written_count = 0;
+    struct record r;
+    char line[sizeof r.key + 2];
+
+    assert(starts_with(import_file.data, FIRST_LINE));
+    for (; record_at(&import_file, offset, &r); offset += r.bytes) {
+        tally_add(&tally, import_file.data + offset);
+        if (has_expired(&r))
+            continue;
+        sprintf(line, "\n%s\n", r.key);
+        assert(strstr(keys->data, line) != NULL);
+        written_count++;
+    }
+    assert(strcmp(import_file.data + offset, tally_line(tally)) == 0);
+    assert(offset + strlen(tally_line(tally)) == import_file.len);
+    sprintf(line, "\r\n\r\nimported %u keys\n", written_count);
+    assert(strstr(response, line) != NULL);
+}
+
+/* Check the response to the import, once that has come, and the logs. */
+static void import_check(void) {
+    static struct text keys;
+
+    receive(&process.importer);
+    if (heard.len == 0)
+        return;
+    text_set(&keys, "\n", 1);
+    check_log("00.log", &keys);
+    check_log("01.log", &keys);
+    assert(keys.len == 1 || starts_with(import_file.data, FIRST_LINE));
+    if (starts_with(heard.data, "HTTP/1.1 200"))
+        check_success(heard.data, &keys);
+    else
+        assert(starts_with(heard.data, "HTTP/1.1 400") || is_disk_full);
+}
+
+/* Take the step IMPORT. We send about eight chunks, which end anywhere. */
+static void import_send(const struct text *text) {
+    size_t chunk_bytes = text->len / 8 + 1;
+
+    text_set(&import_file, text->data, text->len);
+    input = input_end;
+    process.importer = dial();
+    dprintf(process.importer,
+            "PUT /_import" HTTP "Transfer-Encoding: chunked\r\n\r\n");
+    for (size_t at = 0; at < text->len; at += chunk_bytes) {
+        size_t len = MIN(chunk_bytes, text->len - at);
+
+        dprintf(process.importer, "%zx\r\n", len);
+        write(process.importer, text->data + at, len);
+        dprintf(process.importer, "\r\n");
+    }
+    dprintf(process.importer, "0\r\n\r\n");
 }
 
 /* ---- Running an input */
@@ -653,6 +868,8 @@ static void step_take(void) {
         now_us += 100000000;
     } else if (step == FULL[0]) {
         is_disk_full = !is_disk_full;
+    } else if (step == IMPORT[0]) {
+        import_send(&text);
     }
 }
 
@@ -667,6 +884,7 @@ int fake_poll(struct pollfd *fds, nfds_t count, int timeout_ms) {
     if (process.worker != NULL)
         process.worker(NULL);
     receive(&process.client);
+    import_check();
     receive(&process.link_from_b);
     for (size_t i = 0; i < COUNT(process.links_to_b); i++)
         peer_serve(&process.links_to_b[i]);
@@ -731,7 +949,7 @@ int LLVMFuzzerInitialize(int *argc, char ***argv) {
         if (strcmp(targets[i].name, name) == 0)
             target = &targets[i];
     if (target == NULL) {
-        fputs("Set TARGET to http, peer, log, view or etcd.\n", stderr);
+        fputs("Set TARGET to http, import, peer, log, view or etcd.\n", stderr);
         exit(2);
     }
     for (int slot = 0; slot < (int)COUNT(names); slot++)
