@@ -287,6 +287,38 @@ TEST_CASE(head_of_a_listing_ends_with_its_headers) {
     assert_int_equal(http_finish(client).status, 200);
 }
 
+/* In these two tests, node b's reply is late, and its record has expired on the
+ * way. But a client may have renewed the key in time, on other replicas. */
+TEST_CASE(read_judges_an_expiry_by_its_own_beginning) {
+    FILE *client, *link = coordinator_start("GET /x", &client);
+
+    char *id = receive(link, "QUERY " ANY " " ANY " 1 0 0 0 0 0 0 0 0 x\n");
+    SEND(link, "HAVE %s 0 0 0 " VERSION " 42 0 0 0 0 x\n", id);
+    receive(link, "FETCH " ANY " " ANY " 1 0 0 0 " ANY " 0 0 0 0 x\n");
+    char *rest = text("00000042 00060a0b0c0d0e01-a1a2a3a4a5a6a7a8 %08x x \n1\n",
+                      (unsigned)time(NULL) + 1);
+    pass_time(3);
+    SEND(link, "RECORD %s 0 0 0 0 0 42 0 0 42 0 x\n%08x %s", id, checksum(rest),
+         rest);
+
+    struct response response = http_finish(client);
+    assert_string_equal(response.body, "1");
+    assert_string_equal(response_header(response, "TTL"), "1");
+}
+
+TEST_CASE(listing_judges_an_expiry_by_the_beginning_of_its_page) {
+    FILE *client, *link = coordinator_start("HEAD /?list", &client);
+
+    char *id = receive(link, "LIST " ANY " " ANY " 1 0 0 0 0 0 0 0 0 \n");
+    char *line = text("a%%2019 00060a0b0c0d0e01-a1a2a3a4a5a6a7a8 %x 1\n",
+                      (unsigned)time(NULL) + 1);
+    pass_time(3);
+    SEND(link, "KEYS %s 0 0 0 0 0 0 100000000 0 %s", id, with_body("", line));
+
+    /* The response begins with the first key, and no other page will come. */
+    assert_int_equal(http_receive(client, true).status, 200);
+}
+
 static bool describes_b_with(const char *part) {
     char *json = http(a, "GET /_nodes_discovery", "", NULL).body;
 
