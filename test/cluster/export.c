@@ -163,6 +163,23 @@ TEST_CASE(export_is_complete_if_a_node_is_killed_meanwhile) {
     expect_export(http_finish(exporter), stored);
 }
 
+/* The tombstone reaches only node a, and is lost with it. So the key exists
+ * throughout, and an export that lacks it must not look whole. */
+TEST_CASE(failed_delete_hides_no_key_from_an_export) {
+    cluster_start("abc");
+    put(a, "/key", "precious");
+    WAIT_UNTIL(node_stores(b, "precious") && node_stores(c, "precious"));
+    node_fault(b, "no-space", true);
+    node_fault(c, "no-space", true);
+    http_expect(a, "DELETE /key", "", NULL, 504);
+
+    FILE *exporter = export_start(a);
+    http_has_input(exporter, MOMENT_MS);
+    node_kill(a);
+    expect_read(b, "/key", "precious");
+    assert_null(strstr(http_finish(exporter).body, LAST_LINE ": 0 keys"));
+}
+
 /* ---- Too few nodes, and too little space */
 
 /* The two keys are in one partition, so the export has listed the second when
