@@ -355,6 +355,18 @@ TEST_CASE(node_writes_and_imports_a_fixed_export) {
     expect_read(empty, "/x", "until 2100");
 }
 
+/* Node b stays silent. The first page times out before a has given b up. */
+TEST_CASE(export_tries_a_page_again_until_it_has_no_quorum) {
+    FILE *client;
+
+    coordinator_start("GET /_export", &client);
+    pass_time(7);
+    http_expect(a, "GET /_health", "", NULL, 200);
+    assert_false(http_has_input(client, 0));
+    pass_time(10);
+    assert_int_equal(http_finish(client).status, 503);
+}
+
 /* Node b has version 5.1. It lists no sizes, and has stored two keys whose
  * paths are now reserved. Node a must not ask for those. */
 TEST_CASE(export_works_with_the_keys_of_version_5_1) {
