@@ -1,0 +1,68 @@
+#!/bin/sh
+# make test-tools: Run each row of the guide's table "Tools that work unchanged".
+# Each tool sees a value change, and must not go on with the old one.
+
+# These two do not work if they are merely unpacked, so we cannot fetch them.
+.ops/need.sh nix:nix-bin pip:python3-pip || exit 1
+NEEDS='ccache rclone'
+. test/support/sandbox.sh
+
+# pip trusts localhost anyway, so the node has another address.
+export NODE=10.0.0.1:8000 URL=http://10.0.0.1:8000
+ip address add 10.0.0.1 dev lo
+./estoraje -host 10.0.0.1 -dataPath /run/data 2>/dev/null &
+eventually curl -f $URL/_health
+
+# use TEXT [SED_SCRIPT]: Run the guide's command with that text, and fill in its blanks.
+use() { run sh -c "$(code "$1" | sed "${2-}")"; }
+
+try_ccache() {
+    echo "char version[] = \"$1\";" >value.c
+    for cache in first second; do
+        export CCACHE_DIR="/run/$cache-$1"
+        use CCACHE_REMOTE_STORAGE s/FILE/value.c/
+        run grep -F "$1" value.o
+        rm value.o
+    done
+    run sh -c 'ccache --print-stats | grep "^direct_cache_hit.1$"'
+}
+
+try_Nix() {
+    export NIX_CONFIG='experimental-features = nix-command
+        store = /run/nix
+        build-users-group ='
+    echo "$1" >value
+    path=$(nix-store --add value)
+    use 'nix copy' "s,STORE_PATH,$path,"
+    run prints "$1" nix store cat --store $URL/nix "$path"
+}
+
+# A wheel is a zip file with a module and three files about it.
+try_pip() {
+    wheel=value-$1-py3-none-any.whl about=value-$1.dist-info
+    mkdir "$about" && touch "$about/RECORD" && echo "version = '$1'" >value.py
+    printf 'Metadata-Version: 2.1\nName: value\nVersion: %s\n' "$1" >"$about/METADATA"
+    printf 'Wheel-Version: 1.0\nRoot-Is-Purelib: true\n' >"$about/WHEEL"
+    run python3 -m zipfile -c "$wheel" value.py "$about"
+    run curl -f -T "$wheel" $URL/simple/value/
+    run curl -f -H 'Content-Type: text/html' -d "<a href='$wheel'>$wheel</a>" $URL/simple/value/
+    export PIP_TARGET="/run/pip-$1" PIP_DISABLE_PIP_VERSION_CHECK=1
+    use 'pip install' s/NAME/value/
+    run cmp value.py "$PIP_TARGET/value.py"
+}
+
+try_rclone() {
+    run curl -f -d "version=$1" $URL/value
+    use copyto 's/KEY/value/; s/FILE/fetched/'
+    run prints "version=$1" cat fetched
+}
+
+tools=$(sed -n '/^### Tools/,/^### When/s/^| \([^ ]*\) |.*`.*/\1/p' .ops/README.md)
+run test -n "$tools"
+for tool in $tools; do
+    step "$tool"
+    run command -v "try_$tool"
+    for version in 1.4.2 1.4.3; do "try_$tool" $version; done
+done
+
+step "All steps have passed"
