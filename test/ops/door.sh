@@ -51,6 +51,33 @@ run sh -c "curl -sS -m 3 $narrow/large | cmp - /run/large"
 eventually prints 25 grep -c 200 /run/slow
 kill "$(cat /run/narrow.pid)"
 
+# This leaves out what an import changes: the checksums and the versions.
+records() {
+    curl -fsS "$door/_export?prefix=odd" >/run/export &&
+        sed -E 's/^[0-9a-f]{8} ([0-9a-f]{8}) [-0-9a-f]{33}/\1/; s/, sum .*//' /run/export |
+        LC_ALL=C sort | cksum
+}
+import() { curl -sS -w '%{http_code}' -T "$1" $door/_import; }
+
+step "Odd keys, types, expiries, and empty and huge values go round"
+run curl -f -H 'Content-Type: text/x; a="b c"' -H 'TTL: 9000' -d x "$door/odd%20%0A%FF%25/%2E%2E"
+run curl -f -d '' $door/odd-empty
+run curl -f -T /run/huge $door/odd-huge
+before=$(records) || fail 'no export'
+mv /run/export /run/backup
+for source in /run/backup -; do
+    run curl -f -X DELETE "$door/odd{%20%0A%FF%25/%2E%2E,-empty,-huge}"
+    run prints "$(printf 'imported 3 keys\n200')" import $source </run/backup
+    run prints "$before" records
+done
+
+step "A failed import keeps its status and its line"
+head -c -1 /run/backup >/run/cut
+for answer in '/run/cut imported 3 keys, but .* cut off' '/run/huge imported 0 keys, and stopped'; do
+    import "${answer%% *}" >/run/answer 2>&1
+    run sh -c "cat /run/answer && grep '^${answer#* }' /run/answer && grep -x 400 /run/answer"
+done
+
 # Three listings go to three nodes, so one of them waits for b.
 step "A frozen node gets few writes, and a listing waits for it"
 signal STOP b
@@ -84,15 +111,17 @@ eventually grep 'error: 502' /run/error
 
 # We stop the node that lacks the first partition, and one that has it. So the
 # first partition keeps its quorum, but those that the two nodes share do not.
-step "A listing that breaks off looks broken"
+step "A listing or an export that breaks off looks broken"
 set_up d
 eventually is_healthy 'a b c d'
 pair=$(curl -s 10.0.0.1:8000/_cluster_status |
     jq -r '([.nodes[].name] - .partitions[0])[0], .partitions[0][0]')
 on "$pair" 'systemctl stop estoraje'
-run prints '200 18' curl -so /dev/null -w '%{http_code} %{exitcode}' "$door/?list"
-for version in --http1.0 --http2-prior-knowledge; do
-    run sh -c "! curl -f $version '$door/?list'"
+for url in "$door/?list" $door/_export; do
+    run prints '200 18' curl -so /dev/null -w '%{http_code} %{exitcode}' "$url"
+    for version in --http1.0 --http2-prior-knowledge; do
+        run sh -c "! curl -f -o /dev/null $version '$url'"
+    done
 done
 on "$pair" 'systemctl start estoraje'
 eventually is_healthy 'a b c d'
@@ -113,6 +142,14 @@ run sh -c 'openssl x509 -in door.crt -noout -text >/run/certificate'
 run prints CA:FALSE grep -o 'CA:[A-Z]*' /run/certificate
 passwords=$(awk '$1 == "user" { print $2 "=" $4 }' /run/users)
 run prints "$(code 'try()' | sed -n 's/.*# //p')" sh -c "$passwords; $(code 'try()')"
+
+step "The unit backs up through the locked door, and only a writer can restore"
+on e "$(code 'enable --now estoraje-backup')"
+on e "$passwords; $(code .netrc)"
+on e "$(code 'start estoraje-backup') | grep 'Z has [0-9]* keys$'"
+restore="curl -s -w %{http_code} -o /dev/null -T /run/e/var/lib/private/*/estoraje-* $(code '-u writer ')"
+run prints 403 sh -c "$passwords; $(echo "$restore" | sed "s/writer/reader:\$reader/")"
+run prints 200 sh -c "$passwords; $(echo "$restore" | sed "s/writer/writer:\$writer/")"
 
 # curl reads a key, and then waits for the pipe before it sends a write.
 step "A reload leaves a client's connection open for its next request"

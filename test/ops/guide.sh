@@ -20,12 +20,26 @@ step "The nodes have the metrics that the alerts use"
 grep -o 'estoraje_[a-z_]*' .ops/alerts.yml >/run/metrics
 while read -r metric; do on a "curl 10.0.0.1:8000/_metrics | grep -w $metric"; done </run/metrics
 
+step "Finding the largest keys, and deleting a prefix with odd names"
+run curl -f -d 0123456789 10.0.0.1:8000/older
+for name in '' /x %2E%2E%2Fkey1 'a%20%22b%5C%0A' '%5B1-2%5D%23%3F+%25%2C%26' %00%FF; do
+    run curl -f -d 123456789 "10.0.0.1:8000/old/$name"
+done
+run prints '10 older' sh -c "$(code 'sort -rn') | sed -n 1p"
+on a "$(code 'prefix=old/')"
+run prints older curl -s '10.0.0.1:8000/?list&prefix=old'
+run has_keys b old
+
 step "An upgrade"
 on c "$(code 'make install') && $(code 'systemctl restart estoraje')"
 eventually is_healthy 'a b c'
 
-step "Adding a node"
+step "Adding a node, whose missing bytes show while its full disk holds up the move"
+data=/run/d/var/lib/private/estoraje
+mkdir -p $data && mount -t tmpfs -o size=32m none $data
 set_up d
+eventually sh -c "($(code 'for node in')) | grep '^estoraje_missing_bytes [1-9]'"
+run mount --options-mode ignore -o remount,size=256m $data
 eventually is_healthy 'a b c d'
 run has_keys d old
 

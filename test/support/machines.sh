@@ -3,7 +3,7 @@
 #
 # The machines a to e each have an address, and their own /etc, /var, /usr/local/bin
 # and home directory, all below /run/NAME. The scripts in stand-ins/ take the place
-# of systemd, ssh and apt. The first argument of most functions is a list of names.
+# of systemd and apt. The first argument of most functions is a list of names.
 . test/support/sandbox.sh
 cp test/support/stand-ins/* /run/bin
 
