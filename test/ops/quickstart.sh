@@ -57,6 +57,14 @@ step "The ring page$(command -v chromium >/dev/null || echo ' is skipped without
 eventually page_shows '>32 partitions lack a replica'
 run make start
 eventually page_shows '>All 32 partitions'
+eventually page_shows '<td>[1-9][0-9.]*&nbsp;KiB'
+
+step "The ring page has a bar for a node that joins, and that the others cannot reach"
+./estoraje -name late -port 8009 -host 127.0.0.2 -listen 127.0.0.1 -dataPath /run/late \
+    -etcd http://127.0.0.1:9379 2>/dev/null &
+eventually page_shows '<progress value="0" max="[1-9]'
+eventually curl -fX DELETE localhost:8000/_nodes/delete/late
+wait $!
 
 step "make start refills a node whose directory has been deleted"
 rm -r data/node3
