@@ -40,7 +40,7 @@ JOBS          ?= 6
 
 # Debian has etcdctl in a package of its own. Without it, some tests are skipped.
 test: platform ## Run the tests (or one program: make test-http ONLY='*chunk*')
-	@echo 'The tests take two to four minutes on two cores.'
+	@echo 'The tests take three to six minutes on two cores.'
 	@$(NEED) etcdctl:etcd-client 2>/dev/null || true
 	@$(MAKE) -s -j2 $(SERVER) $(SIM)/server.so $(SIM)/sim $(NAMES:%=build/test/%)
 	@export RESULTS=build/test/results && : >$$RESULTS; \
@@ -50,7 +50,7 @@ test-%: build/test/% $(SERVER)
 	@ESTORAJE='$(ESTORAJE)' test/support/run.sh $<
 test-floods: build/test/cluster_floods build/test/cluster_network plain-server
 	@$(NEED) wrk
-	@echo 'The floods take about two minutes.'
+	@echo 'The floods take about three minutes.'
 	@ESTORAJE='$(PLAIN)' test/support/run.sh $<
 	@ESTORAJE='$(PLAIN)' IS_FLOOD=1 ONLY='busy_link*' test/support/run.sh build/test/cluster_network
 test-threads: platform
