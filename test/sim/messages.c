@@ -153,6 +153,10 @@ void letter_on_arrival(int fd) {
     for (struct letter *old = letters; old != NULL; old = old->next)
         if (old->socket == sender && !old->has_arrived)
             l = old;
+
+    /* A mutant may accept a message whose key has been changed on its way. */
+    if (l == NULL)
+        return;
     l->has_arrived = true;
     letter_trace(l);
     if (now > l->sent_at + settings.network_delay)
