@@ -140,7 +140,7 @@ static const struct target {
      REPLY MESSAGE("KEYS " OP_ID " 0 0 0 0 0 0 100000000 0 \n")
      REPLY MESSAGE("KEYS " OP_ID " 0 0 0 0 0 0 200000000 0 \n"
                    "x 8-1 0 203a0\nz 1-1 1\n")
-     GET("_export")
+     GET("_export?prefix=x")
      REPLY MESSAGE("KEYS " OP_ID " 0 0 0 0 0 0 100000000 0 \n")
      REPLY MESSAGE("KEYS " OP_ID " 0 0 0 0 0 0 200000000 0 \n" "x 9-1 0 5\n")
      REPLY MESSAGE("HAVE " OP_ID " 0 0 0 8 1 203e4 0 0 x\n")
