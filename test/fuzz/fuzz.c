@@ -135,7 +135,7 @@ static const struct target {
              MESSAGE("FETCH 5 " NOW " 0 0 0 0 0 0 0 x\n")
      CLIENT "HEAD /x" HTTP "\r\n"
      REPLY MESSAGE("HAVE " OP_ID " 0 0 0 8 1 203e4 0 0 x\n")
-     REPLY MESSAGE("PONG 0 " NOW " 0 0 0 0 0 0 0 \n" "0 203e4 ")
+     REPLY MESSAGE("PONG 0 " NOW " 0 0 0 0 0 0 40 \n" "0 203e4 ")
      GET("_nodes/x") GET("?list&sizes")
      REPLY MESSAGE("KEYS " OP_ID " 0 0 0 0 0 0 100000000 0 \n")
      REPLY MESSAGE("KEYS " OP_ID " 0 0 0 0 0 0 200000000 0 \n"
@@ -531,7 +531,7 @@ static void salvage_check(void) {
 /* ---- The network. Each socket is one end of a pair. */
 
 static struct text heard;        /* What receive() has last read. */
-static struct text view_message; /* The latest one that b has got. */
+static struct text view_message; /* b sends this one on each link. */
 static struct text etcd_view, etcd_reply;
 static bool is_verbose, has_heard_expected;
 
@@ -634,6 +634,16 @@ static bool has_verb(const char *line, const char *verb) {
                    strlen(verb)) == 0;
 }
 
+/* Put the view that the node has sent into a message of b. We must not just
+ * echo the node's message. It has the generation of b, and the node would take
+ * that for its own, and conclude that it has been rolled back. */
+static void peer_adopt(const char *view, const char *view_end) {
+    view_message.len =
+        (size_t)sprintf(view_message.data, "VIEW 0 0 0 0 0 0 0 0 0 b\n%.*s",
+                        (int)(view_end - view), view);
+    text_seal_message(&view_message, 0);
+}
+
 /* Keep a link to b up, with the node's own view and with PONG. Replies to the
  * other requests are left to the input. */
 static void peer_serve(int *link) {
@@ -644,7 +654,7 @@ static void peer_serve(int *link) {
 
         if (has_verb(line, "VIEW ") && view_end != NULL) {
             view_end += strnlen(view_end, strlen("\nchecksum 00000000\n"));
-            text_set(&view_message, line, (size_t)(view_end - line));
+            peer_adopt(strchr(line, '\n') + 1, view_end);
             write(*link, view_message.data, view_message.len);
         } else if (has_verb(line, "PING ")) {
             static struct text pong;
