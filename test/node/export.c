@@ -471,3 +471,17 @@ TEST_CASE(export_outlasts_an_overload) {
         fclose(clients[i]);
     expect_exported(http_finish(exporter), 1);
 }
+
+/* The export's read waits for a sync that never ends. */
+TEST_CASE(export_gives_up_after_about_a_minute) {
+    struct node *node = node_run_without_timeouts("");
+
+    node_fault(node, "hanging-sync", true);
+    http_start(node, "PUT /key", "", "1");
+    WAIT_UNTIL(node_metric(node, "keys") == 1);
+    FILE *exporter = http_start(node, "GET /_export", "", NULL);
+    pass_time(45);
+    assert_false(http_has_input(exporter, 0));
+    WITHIN_MINUTES(1, http_has_input(exporter, 0));
+    assert_int_equal(http_finish(exporter).status, 503);
+}
