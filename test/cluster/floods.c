@@ -100,9 +100,10 @@ TEST_CASE(cluster_heals_after_a_flood_on_slow_disks) {
 }
 
 /* The uploaders are faster than the disk, and would take all memory that gets
- * free. The clock stands still, so we measure the readers' wait in uploads. */
+ * free. The clock stands still, so we measure the readers' wait in uploads. A
+ * disk of 60 MB/s takes 17 of them in the five seconds that a read may last. */
 TEST_CASE(slow_readers_get_their_values_beside_a_flood_of_uploads) {
-    enum { UPLOADERS = 48, READERS = 20 };
+    enum { UPLOADERS = 48, READERS = 25, UPLOADS_MAX = 17 };
     struct node *node = node_run_without_timeouts("");
     char *value = repeated('v', 16 * MIB);
     FILE *readers[READERS];
@@ -115,7 +116,7 @@ TEST_CASE(slow_readers_get_their_values_beside_a_flood_of_uploads) {
                       node->port, i);
     WAIT_UNTIL(node_metric(node, "keys") > 8);
 
-    double keys_max = node_metric(node, "keys") + UPLOADERS;
+    double keys_max = node_metric(node, "keys") + UPLOADS_MAX;
     for (int i = 0; i < READERS; i++)
         readers[i] = http_start(node, "GET /large", "", NULL);
     for (int i = 0; i < READERS; i++) {

@@ -213,7 +213,7 @@ TEST_CASE(slow_reader_of_a_range_holds_only_that_range) {
 
 /* The readers want more memory than there is, so the last ones time out. */
 TEST_CASE(refusal_and_a_metric_name_the_buffers_that_slow_readers_fill) {
-    enum { READERS = 40, AT_ONCE = 34 };
+    enum { READERS = 40, AT_ONCE = 32 };
     struct node *node = node_run_without_timeouts("");
     FILE *readers[READERS];
 
@@ -275,24 +275,29 @@ TEST_CASE(uploads_and_slow_readers_do_not_wait_for_each_other) {
 }
 
 /* The readers want more memory than there is. Whenever one has got its value,
- * it asks again. The upload must get through after a few of those turns. */
+ * it asks again. The upload must get through after a few of those turns, even
+ * beside the write of a value that is almost large. */
 TEST_CASE(clients_that_keep_reading_do_not_lock_uploads_out) {
-    enum { READERS = 60, AT_ONCE = 34, TURNS_MAX = 10 };
+    enum { READERS = 60, AT_ONCE = 32, TURNS_MAX = 10 };
     struct node *node = node_run_without_timeouts("");
     FILE *readers[READERS];
 
     assert_int_equal(upload(node, "PUT /large", VALUE_MAX), 200);
+    node_fault(node, "hanging-sync", true);
+    http_start(node, "PUT /mid", "", repeated('v', 131000));
+    WAIT_UNTIL(node_metric(node, "keys") == 2);
     for (int i = 0; i < READERS; i++) {
         readers[i] = transfer_begin(node, DOWNLOAD);
         if (i < AT_ONCE)
             assert_true(http_has_input(readers[i], PATIENCE_MS));
     }
     FILE *writer = http_start(node, "PUT /key", "", repeated('v', 300000));
-    for (int i = 0; node_metric(node, "keys") < 2; i++) {
+    for (int i = 0; node_metric(node, "keys") < 3; i++) {
         EXPECT(i < TURNS_MAX, "the upload is still waiting");
         expect_noise(http_receive(readers[i], false), VALUE_MAX);
         http_send(readers[i], "GET /large", "", NULL, 0);
     }
+    node_fault(node, "hanging-sync", false);
     assert_int_equal(http_finish(writer).status, 200);
     for (int i = 0; i < READERS; i++)
         fclose(readers[i]);
