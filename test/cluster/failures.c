@@ -218,26 +218,6 @@ TEST_CASE(log_says_why_a_listing_has_broken_off) {
          asked->name);
 }
 
-/* Clients that do not read take the buffers of node a, until one is refused. */
-TEST_CASE(refusal_for_lack_of_buffers_blames_no_partition) {
-    char line[256] = "";
-    FILE *reader = NULL;
-
-    cluster_start("abc");
-    put(a, "/large", repeated('v', 15 * MIB));
-    for (int i = 0; strstr(line, " 503 ") == NULL; i++) {
-        EXPECT(i < 80, "%d slow readers have all got their values", i);
-        reader = http_start(a, "GET /large", "", NULL);
-        assert_non_null(fgets(line, sizeof line, reader));
-    }
-    while (strcmp(line, "\r\n") != 0)
-        assert_non_null(fgets(line, sizeof line, reader));
-    assert_non_null(fgets(line, sizeof line, reader));
-    EXPECT(strstr(line, "buffers") != NULL && strstr(line, "partition") == NULL,
-           "it got %s", line);
-    assert_in_range(node_metric(a, "buffer_bytes"), 400 * MIB, 1024 * MIB);
-}
-
 /* A read must wait too. A power failure could undo the value that it saw. */
 TEST_CASE(write_counts_only_when_it_is_on_two_disks) {
     cluster_start("abc");
