@@ -438,7 +438,28 @@ static char *thin_disk_create(struct node *node, const char *mkfs) {
     if (!process_is_running(pid))
         test_skip("this kernel cannot mount an image of ext4 or XFS");
     node->flags = text("-dataPath /proc/%d/cwd/disk/a", (int)pid);
+    path = text("/proc/%d/cwd/disk/a/00.log", (int)pid);
     return text("nsenter -t %d -m -w sh -c", (int)pid);
+}
+
+#define BLOCK_BYTES 4096
+
+/* Write a value whose record ends with a block, and that is too large to get
+ * padding. Return that value.
+ *
+ * The next record then begins in a block that the pool does not have yet, and
+ * is sure to fail while the pool is full. If its beginning fitted, some kernels
+ * would store just that part, and report a success. */
+static char *put_whole_blocks(const struct node *node, char byte) {
+    enum { RECORD_OVERHEAD = 67 };
+    size_t excess = (records_end() + RECORD_OVERHEAD) % BLOCK_BYTES;
+    char *value = repeated(byte, 4 * BLOCK_BYTES - excess);
+    size_t size;
+
+    put(node, "/key", value);
+    file_read(path, &size);
+    assert_true(size == records_end() && size % BLOCK_BYTES == 0);
+    return value;
 }
 
 /* The node sees its sync fail, or is killed first so that nobody sees the
@@ -451,7 +472,7 @@ static void expect_sound_logs_after_failed_syncs(const char *mkfs) {
 
     node_start(node);
     for (int round = 0; round < ROUNDS; round++) {
-        put(node, "/key", "very-recent");
+        char *recent = put_whole_blocks(node, 'r');
         MUST("%s " FILL_POOL, on_disk);
         node_fault(node, "hanging-sync", round == IS_KILLED);
         http_start(node, "PUT /key", "", repeated('v', 100000));
@@ -477,13 +498,12 @@ static void expect_sound_logs_after_failed_syncs(const char *mkfs) {
             node_start(node);
         }
         char *value = http_expect(node, "GET /key", "", NULL, 200).body;
-        assert_true(strcmp(value, "very-recent") == 0 ||
-                    strlen(value) == 100000);
-        put(node, "/key", text("value-%d", round));
+        assert_true(strcmp(value, recent) == 0 || strlen(value) == 100000);
+        char *last = put_whole_blocks(node, 'l');
         node_stop(node);
         MUST("%s " REMOUNT, on_disk);
         node_start(node);
-        expect_read(node, "/key", text("value-%d", round));
+        expect_read(node, "/key", last);
     }
 }
 
