@@ -96,23 +96,6 @@ TEST_CASE(frozen_or_starved_node_goes_unnoticed) {
     load_finish();
 }
 
-/* Node c cannot store the new values, and the listings have to hear from c. */
-TEST_CASE(listing_has_the_newest_sizes_beside_a_lagging_replica) {
-    cluster_start("abc");
-    put(a, "/grown", "short");
-    put(a, "/shrunk", "old-and-long");
-    WAIT_UNTIL(node_stores(c, "short") && node_stores(c, "old-and-long"));
-    node_fault(c, "no-space", true);
-    put(a, "/grown", "new-and-long");
-    put(a, "/shrunk", "new");
-    node_kill(b);
-    for (const char *name = "ac"; *name != '\0'; name++) {
-        expect_read(node_named(*name), "/?list&sizes&prefix=g", "12 grown\n");
-        expect_read(node_named(*name), "/?list&sizes&prefix=s", "3 shrunk\n");
-    }
-    assert_false(node_stores(c, "new"));
-}
-
 /* A clock that is ahead must not make the value expire for good, and must not
  * give a write a version that later ones cannot beat. */
 TEST_CASE(node_with_a_wrong_clock_is_left_out) {
@@ -199,25 +182,6 @@ TEST_CASE(partition_without_two_replicas_waits_for_one_of_them) {
     load_finish();
 }
 
-/* Partition 0 keeps a quorum, so the response begins before the listing comes
- * to a partition that is on both dead nodes. */
-TEST_CASE(log_says_why_a_listing_has_broken_off) {
-    cluster_start("abcd");
-    http_expect_many(a, "PUT /key", "", 200, 200);
-    char *first = strtok(strstr(json_get(a, "/_cluster_status"), "[["), "]");
-    bool is_on_c_and_d = strchr(first, 'c') && strchr(first, 'd');
-    const char *dead = is_on_c_and_d ? "ab" : "cd";
-    struct node *asked = is_on_c_and_d ? c : a;
-
-    cluster_kill(dead);
-    FILE *listing = http_start(asked, "GET /?list", "", NULL);
-    assert_true(http_has_input(listing, PATIENCE_MS));
-    WITHIN_MINUTES(1, node_logged(asked, "broken off") == 1);
-    assert_int_equal(http_finish(listing).status, 0);
-    MUST("grep -q 'broken off.* %c is unreachable' %s.log", dead[0],
-         asked->name);
-}
-
 /* A read must wait too. A power failure could undo the value that it saw. */
 TEST_CASE(write_counts_only_when_it_is_on_two_disks) {
     cluster_start("abc");
@@ -239,4 +203,114 @@ TEST_CASE(write_counts_only_when_it_is_on_two_disks) {
     WAIT_UNTIL(node_stores(c, "doubtful"));
     node_stop(a);
     assert_int_equal(http_finish(writer).status, 504);
+}
+
+/* ---- Listings, against a sorted model */
+
+#define KEY_MAX 1024
+#define ABSENT  (-1)
+
+static struct sample {
+    char *key; /* In its stored form. */
+    int size;  /* Of its value, or ABSENT. */
+} model[1000];
+
+/* Return a key of so many bytes. With so few to choose from, many keys are
+ * prefixes of others. Some keys are then filled up to the greatest length. */
+static char *random_key(long len) {
+    const char *const bytes[] = {"%00", "%20", "%25", "%FF",
+                                 "+",   "/",   "k",   "~"};
+    char *key = "";
+
+    while (len-- > 0)
+        key = text("%s%s", key, bytes[(size_t)random() % COUNT(bytes)]);
+    if (random() % 6 == 0)
+        key = text("%s%s", key, repeated('k', KEY_MAX - strlen(key)));
+    return key;
+}
+
+/* Return a key as a query and a listing have it. */
+static const char *encoded(const char *key) {
+    for (const char *plus; (plus = strchr(key, '+')) != NULL;)
+        key = text("%.*s%%2B%s", (int)(plus - key), key, plus + 1);
+    return key;
+}
+
+static int sample_compare(const void *x, const void *y) {
+    return strcmp(((const struct sample *)x)->key,
+                  ((const struct sample *)y)->key);
+}
+
+/* Write or delete about half of the keys. Of equal keys, only one is used. */
+static void model_change(void) {
+    for (struct sample *s = model + 1; s < model + COUNT(model); s++) {
+        if (random() % 2 == 0 || sample_compare(s, s - 1) == 0)
+            continue;
+        s->size = random() % 4 == 0 ? ABSENT : (int)(random() % 100);
+        put(a, text("/%s", s->key),
+            s->size == ABSENT ? NULL : repeated('v', (size_t)s->size));
+    }
+}
+
+/* Compare one listing with the model. Return its last key, or NULL if it has
+ * fewer lines than its limit. */
+static char *expect_listing(const struct node *node, const char *prefix,
+                            char *after, long limit) {
+    char *request = text("GET /?list&sizes&prefix=%s&after=%s&limit=%ld",
+                         encoded(prefix), encoded(after), limit);
+    char *rest = http_expect(node, request, "", NULL, 200).body;
+
+    for (struct sample *s = model; s < model + COUNT(model) && limit > 0; s++) {
+        bool has_prefix = strncmp(s->key, prefix, strlen(prefix)) == 0;
+
+        if (s->size == ABSENT || !has_prefix || strcmp(s->key, after) <= 0)
+            continue;
+        assert_string_equal(strsep(&rest, "\n"),
+                            text("%d %s", s->size, encoded(s->key)));
+        after = s->key;
+        limit--;
+    }
+    assert_string_equal(rest, "");
+    return limit == 0 ? after : NULL;
+}
+
+/* Through each named node, page through all keys, and list random parts. */
+static void expect_model(const char *names) {
+    for (; *names != '\0'; names++) {
+        struct node *node = node_named(*names);
+
+        for (char *after = ""; after != NULL;)
+            after = expect_listing(node, "", after, 1 + random() % 100);
+        for (int i = 0; i < 30; i++)
+            expect_listing(node, random_key(random() % 3),
+                           random_key(random() % 4), 1L << random() % 11);
+    }
+}
+
+TEST_CASE(listings_match_a_model_while_nodes_lag_fail_and_join) {
+    for (size_t i = 0; i < COUNT(model); i++)
+        model[i] = (struct sample){random_key(1 + random() % 5), ABSENT};
+    qsort(model, COUNT(model), sizeof *model, sample_compare);
+    cluster_start("abcde");
+    model_change();
+    expect_model("abcde");
+
+    /* Node c misses the changes, and the listings then have to hear from c. */
+    node_fault(c, "no-space", true);
+    model_change();
+    node_kill(b);
+    expect_model("acde");
+    node_fault(c, "no-space", false);
+    cluster_add("b");
+
+    /* The move cannot end while the others look for f at the wrong address. */
+    f->flags = text("%s -host 127.0.0.2 -listen 127.0.0.1", a->flags);
+    node_start(f);
+    model_change();
+    expect_model("af");
+    assert_true(status_has(a, "\"moving\":true"));
+    f->flags = a->flags;
+    node_restart(f);
+    WAIT_UNTIL((expect_model("af"), cluster_is_settled()));
+    expect_model("abcdef");
 }

@@ -1,9 +1,10 @@
 /*
  * formats.c - Fixed examples of a log, a view, an export and the messages.
  *
- * Any version 5.x must read the directories of version 5.0, and work beside it.
- * So if one of these tests fails, change the server and not the example. Node a
- * is real, and the test plays node b. placement.c pins the hash.
+ * Any version 5.x must read the directories of version 5.0, and work beside the
+ * release before it. So if one of these tests fails, change the server and not
+ * the example. Node a is real, and the test plays node b. placement.c pins the
+ * hash.
  */
 #include "../support/harness.h"
 
@@ -29,11 +30,12 @@
 #define EXPORT(records) \
     "estoraje export 1\n" records "end of the export: 2 keys, sum 2c68d31b\n"
 
-/* A line of KEYS ends with the size of the value, but not before 5.2. */
-#define LISTED     "x 00060a0b0c0d0e03-a1a2a3a4a5a6a7a8 f4865700 a\n"
-#define OLD_LISTED "x 00060a0b0c0d0e03-a1a2a3a4a5a6a7a8 f4865700\n"
+/* These are the lines of KEYS for EXPIRING and TOMBSTONE. */
+#define LISTED                                         \
+    "x 00060a0b0c0d0e03-a1a2a3a4a5a6a7a8 f4865700 a\n" \
+    "y142 00060a0b0c0d0e02-a1a2a3a4a5a6a7a8 1 0\n"
 
-/* A PONG has the live bytes of each log, but has no body before 5.2. */
+/* A PONG has the live bytes of each log. */
 #define LOG_SIZES \
     "0 0 0 e4 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 "
 
@@ -68,7 +70,10 @@ static char *sealed(const char *message) {
 
 /* Return the end of a message whose body is not a record, from its size on. */
 static char *with_body(const char *key, const char *body) {
-    return text("%016zx %016x %s\n%s", strlen(body), checksum(body), key, body);
+    int digits = strlen(body) < 16 ? 1 : 16;
+
+    return text("%0*zx %016x %s\n%s", digits, strlen(body), checksum(body), key,
+                body);
 }
 
 static char *view_message(const char *sender, const char *view) {
@@ -151,10 +156,11 @@ TEST_CASE(replica_reads_a_fixed_directory_and_gives_fixed_replies) {
     SEND(link, "FETCH 2 %s 1 0 0 0 " SIZE " 0 0 0 0 a%%2021\n", wall_time());
     receive(link, "RECORD 2 0 0 0 0 0 " SIZE " 0 0 " SIZE " 0 a%2021\n" VALUE);
 
-    /* Only x has its position in the second half of partition 3. */
-    SEND(link, "LIST 3 %s 1 0 0 0 0 0000000380000000 0 0 0 \n", wall_time());
-    receive(link, text("KEYS 3 0 0 0 0 0 0 0000000400000000 0 %s",
-                       with_body("", LISTED)));
+    /* The first LIST is of version 5.2, and must get no reply. */
+    SEND(link, "LIST 3 %s 1 0 0 0 0 300000000 0 0 0 \n", wall_time());
+    SEND(link, "LIST 4 %s 1 0 0 0 0 8 0 %s", wall_time(),
+         with_body("", "a%2021\n"));
+    receive(link, text("KEYS 4 0 0 0 0 0 0 0 0 %s", with_body("", LISTED)));
 
     /* A standalone node shows what the records mean. */
     MUST("mkdir b && cp a/*.log b");
@@ -199,8 +205,7 @@ TEST_CASE(each_flipped_bit_in_a_message_ends_the_connection) {
     char *messages[] = {
         sealed(text("STORE 1 %s 1 0 0 0 55 0 0 55 0 a%%2021\n%s", wall_time(),
                     VALUE)),
-        sealed(
-            text("KEYS 3 0 0 0 0 0 0 400000000 0 %s", with_body("", LISTED)))};
+        sealed(text("KEYS 3 0 0 0 0 0 0 0 0 %s", with_body("", LISTED)))};
 
     member_create();
     node_fault(a, "stopped-clock", true);
@@ -233,7 +238,8 @@ static FILE *link_accept(int listener) {
     receive(link, view_message("a", view_text(12, "")));
     receive(link, PING);
     SEND(link, "%s", view_message("b", view_text(12, "")));
-    SEND(link, "PONG 0 %s 0 0 0 0 0 0 0 0 0 \n", wall_time());
+    SEND(link, "PONG 0 %s 0 0 0 0 0 0 0 %s", wall_time(),
+         with_body("", LOG_SIZES));
     return link;
 }
 
@@ -251,37 +257,51 @@ static FILE *coordinator_start(const char *request, FILE **client) {
     return http_has_input(lanes[0], 0) ? lanes[0] : lanes[1];
 }
 
-/* Play the only holder of VALUE, while node a reads that key. */
-static void value_serve(FILE *link) {
+/* Node b is the only holder of VALUE. */
+TEST_CASE(coordinator_sends_fixed_requests) {
+    FILE *client, *link = coordinator_start("GET /%61%2021", &client);
+
     char *id =
         receive(link, "QUERY " ANY " " ANY " 1 0 0 0 0 0 0 0 0 a%2021\n");
     SEND(link, "HAVE %s 0 0 0 " VERSION " " SIZE " 0 0 0 0 a%%2021\n", id);
     receive(link, "FETCH " ANY " " ANY " 1 0 0 0 " SIZE " 0 0 0 0 a%2021\n");
     SEND(link, "RECORD %s 0 0 0 0 0 " SIZE " 0 0 " SIZE " 0 a%%2021\n%s", id,
          VALUE);
-}
-
-TEST_CASE(coordinator_sends_fixed_requests) {
-    FILE *client, *link = coordinator_start("GET /%61%2021", &client);
-
-    value_serve(link);
     assert_string_equal(http_finish(client).body, "hello");
 
     http_start(a, "DELETE /x", "", NULL);
-    char *id = receive(link, "QUERY " ANY " " ANY " 1 0 0 0 0 0 0 0 0 x\n");
+    id = receive(link, "QUERY " ANY " " ANY " 1 0 0 0 0 0 0 0 0 x\n");
     SEND(link, "HAVE %s 0 0 0 " VERSION " " SIZE " 0 0 0 0 x\n", id);
     receive(link, "STORE " ANY " " ANY " 1 0 0 0 " ANY " 0 0 " ANY " 0 x\n"
                   "???????? 00000041 " ANY "-" ANY " 00000001 x \n\n");
 }
 
+/* Expect a LIST for all partitions, and return its id. */
+static char *receive_list(FILE *link, const char *after) {
+    return receive(link,
+                   text("LIST " ANY " " ANY " 1 0 0 0 0 00000000ffffffff 0 %s",
+                        with_body("", text("%s\n", after))));
+}
+
+/* The second reply is of version 5.2, and must not pass for the last page. */
+TEST_CASE(listing_goes_on_after_a_cut_and_breaks_off_without_a_quorum) {
+    FILE *client, *link = coordinator_start("GET /?list", &client);
+
+    SEND(link, "KEYS %s 0 0 0 0 0 0 0 0 %s", receive_list(link, ""),
+         with_body("", LISTED "y142 more\n"));
+    SEND(link, "KEYS %s 0 0 0 0 0 0 100000000 0 0 0 \n",
+         receive_list(link, "y142"));
+    WITHIN_MINUTES(1, node_logged(a, "broken off: cannot serve") == 1);
+    assert_int_equal(http_finish(client).status, 0);
+}
+
 /* Node b sends only the first page, so a listing that went on would hold up the
  * next request on its connection for ever. */
 TEST_CASE(head_of_a_listing_ends_with_its_headers) {
-    FILE *client, *link = coordinator_start("HEAD /?list&prefix=x", &client);
+    FILE *client, *link = coordinator_start("HEAD /?list", &client);
 
-    char *id = receive(link, "LIST " ANY " " ANY " 1 0 0 0 0 0 0 0 0 x\n");
-    SEND(link, "KEYS %s 0 0 0 0 0 0 100000000 0 %s", id,
-         with_body("x", OLD_LISTED));
+    SEND(link, "KEYS %s 0 0 0 0 0 0 0 0 %s", receive_list(link, ""),
+         with_body("", LISTED "y142 more\n"));
     assert_int_equal(http_receive(client, true).status, 200);
     http_send(client, "GET /_health", "", NULL, 0);
     assert_int_equal(http_finish(client).status, 200);
@@ -307,41 +327,29 @@ TEST_CASE(read_judges_an_expiry_by_its_own_beginning) {
 }
 
 TEST_CASE(listing_judges_an_expiry_by_the_beginning_of_its_page) {
-    FILE *client, *link = coordinator_start("HEAD /?list", &client);
+    FILE *client, *link = coordinator_start("GET /?list", &client);
 
-    char *id = receive(link, "LIST " ANY " " ANY " 1 0 0 0 0 0 0 0 0 \n");
-    char *line = text("a%%2019 00060a0b0c0d0e01-a1a2a3a4a5a6a7a8 %x 1\n",
+    char *id = receive_list(link, "");
+    char *line = text("x 00060a0b0c0d0e01-a1a2a3a4a5a6a7a8 %x 1\n",
                       (unsigned)time(NULL) + 1);
     pass_time(3);
-    SEND(link, "KEYS %s 0 0 0 0 0 0 100000000 0 %s", id, with_body("", line));
-
-    /* The response begins with the first key, and no other page will come. */
-    assert_int_equal(http_receive(client, true).status, 200);
-}
-
-static bool describes_b_with(const char *part) {
-    char *json = http(a, "GET /_nodes_discovery", "", NULL).body;
-
-    return strstr(strstr(json, "\"b\""), part) != NULL;
-}
-
-TEST_CASE(pong_has_the_sizes_of_the_logs_or_none) {
-    FILE *client, *link = coordinator_start("GET /x", &client);
-
-    SEND(link, "PONG 0 %s 0 0 0 0 0 0 0 %s", wall_time(),
-         with_body("", LOG_SIZES));
-    WAIT_UNTIL(describes_b_with("\"reachable\":true,\"bytes\":228,"));
-    SEND(link, "PONG 0 %s 0 0 0 0 0 0 0 0 0 \n", wall_time());
-    WAIT_UNTIL(describes_b_with("\"reachable\":true,\"bytes\":0,"));
+    SEND(link, "KEYS %s 0 0 0 0 0 0 0 0 %s", id, with_body("", line));
+    assert_string_equal(http_finish(client).body, "x\n");
 }
 
 /* ---- Exports */
 
+/* An old log may have a key whose path is now reserved. It is not exported. */
 TEST_CASE(node_writes_and_imports_a_fixed_export) {
+    const char *reserved =
+        "00000047 00060a0b0c0d0e04-a1a2a3a4a5a6a7a8 00000000 _import \n\n";
+
     member_create();
+    MUST("printf '%08x %s' >>a/07.log", checksum(reserved), reserved);
     file_write("a/03.log", LOG, strlen(LOG));
     MUST("mkdir b && cp a/*.log b");
     node_start(b);
+    assert_true(node_metric(b, "keys") == 4);
     char *file = http_expect(b, "GET /_export", "", NULL, 200).body;
     if (strcmp(file, EXPORT(EXPIRING VALUE)) != 0)
         assert_string_equal(file, EXPORT(VALUE EXPIRING));
@@ -365,28 +373,4 @@ TEST_CASE(export_tries_a_page_again_until_it_has_no_quorum) {
     assert_false(http_has_input(client, 0));
     pass_time(10);
     assert_int_equal(http_finish(client).status, 503);
-}
-
-/* Node b has version 5.1. It lists no sizes, and has stored two keys whose
- * paths are now reserved. Node a must not ask for those. */
-TEST_CASE(export_works_with_the_keys_of_version_5_1) {
-    const char *const pages[32] = {
-        [3] = "a%2021 00060a0b0c0d0e01-a1a2a3a4a5a6a7a8 00000000\n",
-        [7] = "_import 00060a0b0c0d0e04-a1a2a3a4a5a6a7a8 00000000\n",
-        [13] = "_export 00060a0b0c0d0e05-a1a2a3a4a5a6a7a8 00000000\n"};
-    FILE *client, *link = coordinator_start("GET /_export", &client);
-
-    for (size_t p = 0; p < COUNT(pages); p++) {
-        char *start = p == 0 ? "0" : text("%08zx00000000", p);
-        char *id = receive(
-            link, text("LIST " ANY " " ANY " 1 0 0 0 0 %s 0 0 0 \n", start));
-
-        SEND(link, "KEYS %s 0 0 0 0 0 0 %zx00000000 0 %s", id, p + 1,
-             pages[p] != NULL ? with_body("", pages[p]) : "0 0 \n");
-        if (p == 3)
-            value_serve(link);
-    }
-    assert_string_equal(http_finish(client).body,
-                        "estoraje export 1\n" VALUE
-                        "end of the export: 1 keys, sum 16b54caa\n");
 }
