@@ -456,26 +456,33 @@ TEST_CASE(sizes_show_what_a_join_and_a_removal_have_yet_to_bring) {
     await_sizes(d, all_bytes, 0);
 }
 
+/* Nodes b and c both lose log 10, so that part of the refill stays stuck. */
 TEST_CASE(sizes_and_the_log_show_what_a_refill_has_yet_to_bring) {
     double all_bytes = cluster_start_with_records();
 
     cluster_kill("bc");
-    MUST("rm c/1?.log");
-    int64_t started_at = now_ms();
+    MUST("rm b/10.log c/1?.log");
+    node_spawn(b);
+    WAIT_UNTIL(access("b/10.log", F_OK) == 0);
+    node_kill(b);
     node_spawn(c);
     WAIT_UNTIL(is_listening(c));
     double kept_bytes = node_metric(c, "live_bytes");
     assert_in_range(kept_bytes, 1, all_bytes - 1);
     await_sizes(c, kept_bytes, all_bytes - kept_bytes);
 
-    pass_time(35);
-    WAIT_UNTIL(node_logged(c, "receiving data") >= 3);
-    cluster_add("b");
-    await_sizes(c, all_bytes, 0);
+    pass_time(25);
+    assert_int_equal(node_logged(c, "receiving data"), 0);
+    node_spawn(b);
+    WAIT_UNTIL(node_logged(c, "receiving data") > 0);
+    WAIT_UNTIL(node_metric(c, "keys") == node_metric(b, "keys"));
+    pass_time(2);
     int count = node_logged(c, "receiving data");
-    assert_in_range(count, 3, (35 + (now_ms() - started_at) / 1000) / 10 + 1);
     pass_time(25);
     assert_int_equal(node_logged(c, "receiving data"), count);
+
+    MUST("touch b/accept-loss");
+    await_sizes(c, all_bytes, 0);
     assert_int_equal(node_logged(a, "receiving data"), 0);
 }
 

@@ -138,6 +138,36 @@ TEST_CASE(two_full_disks_refuse_writes_until_keys_are_deleted) {
     expect_read(c, "/refused", NULL);
 }
 
+/* These writes get 504, and reach only node a. The others then have no room for
+ * them, not even for a tombstone of a key that they lack. */
+TEST_CASE(full_cluster_is_read_and_exported_despite_failed_writes) {
+    cluster_start_on_small_disks("abc");
+    put(a, "/replaced", "kept-1");
+    put(a, "/expired", "kept-2");
+    WAIT_UNTIL(all_have_keys(2));
+    node_fault(b, "no-space", true);
+    node_fault(c, "no-space", true);
+    http_expect(a, "PUT /replaced", "", repeated('v', 16 * MIB), 504);
+    http_expect(a, "PUT /expired", "TTL: 1\r\n", "failed", 504);
+    http_expect(a, "PUT /new", "", "failed", 504);
+    http_expect(a, "DELETE /unknown", "", NULL, 504);
+    for (char name = 'a'; name <= 'c'; name++) {
+        disk_fill(node_named(name), 2);
+        node_fault(node_named(name), "no-space", false);
+    }
+    pass_time(2);
+
+    expect_read(a, "/replaced", "kept-1");
+    expect_read(a, "/unknown", NULL);
+    for (char name = 'a'; name <= 'c'; name++) {
+        char *file =
+            http_expect(node_named(name), "GET /_export", "", NULL, 200).body;
+
+        assert_int_equal(occurrences(file, "kept-"), 2);
+        assert_non_null(strstr(file, "end of the export: 2 keys"));
+    }
+}
+
 /* The old nodes are full, so the move can end only if it sends them no value.
  * What they drop afterwards gives them room again. */
 TEST_CASE(join_needs_room_only_on_the_new_node) {

@@ -106,7 +106,7 @@ TEST_CASE(keys_are_percent_decoded_once) {
           {"PUT /f//g/", "", 200, "5"},
           {"GET /f//g", "", 404},
           {"GET /f/g/", "", 404},
-          {"PUT /h?list&v=3", "", 200, "6"},
+          {"PUT /h?123", "", 200, "6"},
           {"GET /h?list&prefix=a&%", "", 200, "6"},
           {"GET /i%", "", 400},
           {"GET /i%4g", "", 400},
@@ -121,17 +121,18 @@ TEST_CASE(keys_have_up_to_1024_bytes) {
           {text("GET /%sj", start), "", 404},
           {text("PUT /%.1021s%%0A", start), "", 200, "2"},
           {text("PUT /%skk", start), "", REFUSED, "3"},
-{text("PUT /%s%s", start, start), "", REFUSED, "4"});
+          {text("GET /?list&after=%skk", start), "", 400},
+          {text("GET /?list&prefix=%skk", start), "", 400},
+          {text("PUT /%s%s", start, start), "", REFUSED, "4"});
 }
 
 TEST_CASE(only_the_paths_of_the_server_are_reserved) {
     STEPS({"PUT /", "", 403, "1"},
-          {"PUT /?list", "", 403, "1"},
           {"DELETE /", "", 403},
           {"POST /_health", "", 403, "1"},
           {"DELETE /%5Fhealth", "", 403},
           {"PUT /_re%61dy", "", 403, "1"},
-          {"PUT /_metrics?a", "", 403, "1"},
+          {"PUT /_metrics?1", "", 403, "1"},
           {"PUT /_cluster_status", "", 403, "1"},
           {"PUT /_nodes_discovery", "", 403, "1"},
           {"PUT /_nodes_discovery_plain", "", 403, "1"},
@@ -165,12 +166,21 @@ TEST_CASE(content_type_is_stored) {
 
 /* Each of these writes would store something else than its client means, or
  * could come from a web page that the user happens to visit. */
-TEST_CASE(forms_encodings_conditions_and_web_pages_cannot_write) {
+TEST_CASE(queries_forms_encodings_conditions_and_web_pages_cannot_write) {
     const char *gzip = "Content-Encoding: gzip\r\n";
     const char *origin = "Origin: https://example.com\r\n";
 
     STEPS({"PUT /key", "", 200, "1"},
           {"PUT /key", TYPE("Multipart/Form-Data; boundary=b"), 415, "2"},
+          {"PUT /key?ttl=2", "", 400, "2", "header TTL"},
+          {"POST /key?cas=0", "", 400, "2"},
+          {"DELETE /key?recurse", "", 400},
+          {"DELETE /_nodes/delete/a?dry-run", "", 400},
+          {"PUT //_import", "", 400, "2", " /_import,"},
+          {"POST /_import/", "", 400, "2"},
+          {"PUT /_import/backup", "", 400, "2"},
+          {"PUT //_import/backup", "", 400, "2"},
+          {"GET /?list", "", 200, "key\n"},
           {"POST /key", gzip, 415, "2"},
           {"PUT /key", "Content-Range: bytes 1-1/2\r\n", 400, "2"},
           {"PUT /key", IF_MATCH(ETAG), 501, "2"},
@@ -241,7 +251,7 @@ TEST_CASE(ttl_is_a_number_of_seconds) {
           {"GET /key", "", 200, "2"});
 }
 
-TEST_CASE(listing_matches_a_decoded_prefix_and_encodes_its_keys) {
+TEST_CASE(listing_decodes_and_checks_its_parameters_and_encodes_its_keys) {
     STEPS({"PUT /my%20photos/1", "", 200, "1"},
           {"PUT /not/my%20photos/2", "", 200, "1"},
           {"PUT /my+photos/3", "", 200, "1"},
@@ -255,6 +265,16 @@ TEST_CASE(listing_matches_a_decoded_prefix_and_encodes_its_keys) {
           {"GET /?list&prefix=_health", "", 200, ""},
           {"GET /?list&prefix=%z", "", 400},
           {"GET /?list&prefx=my", "", 400},
+          {"GET /?list&after=my+z&limit=1", "", 200, "my%2Bphotos/3\n"},
+          {"GET /?list&after=%", "", 400},
+          {"GET /?list&after=a&after=b", "", 400},
+          {"GET /?list&limit=0", "", 400, NULL, "at least 1"},
+          {"GET /?list&limit=-1", "", 400},
+          {"GET /?list&limit=1x", "", 400},
+          {"GET /?list&limit=", "", 400},
+          {"GET /?list&limit=1&limit=1", "", 400},
+          {"GET /?list&sizes&sizes", "", 400},
+          {"GET /?list&list", "", 400},
 
           /* In a URL, these two keys would stand for directories. */
           {"PUT /%2E", "", 200, "1"},
@@ -411,14 +431,14 @@ static FILE *listing_start(const struct node *node, const char *version) {
     return connection;
 }
 
-/* Expect a whole listing that repeats no key, and has all the long ones. */
+/* Expect a whole listing in strict order, with all the long keys. */
 static void expect_listing(FILE *connection) {
     struct response listing = http_receive(connection, false);
 
     assert_int_equal(listing.status, 200);
     file_write("listing", listing.body, listing.len);
     MUST("[ $(grep -c s listing) = %d ]", LONG_KEYS);
-    MUST("[ -z \"$(LC_ALL=C sort listing | uniq -d)\" ]");
+    MUST("LC_ALL=C sort --check --unique listing");
 }
 
 TEST_CASE(listing_has_each_key_once_despite_writes) {

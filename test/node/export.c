@@ -144,6 +144,7 @@ TEST_CASE(export_takes_no_range_and_only_a_prefix) {
     http_expect(node, "GET /_export", "Range: bytes=10-\r\n", NULL, 400);
     http_expect(node, "GET /_export?prefx=a", "", NULL, 400);
     http_expect(node, "GET /_export?prefix=a&sizes", "", NULL, 400);
+    http_expect(node, "GET /_export?limit=1", "", NULL, 400);
 }
 
 TEST_CASE(paths_of_exports_and_imports_are_not_keys) {
@@ -154,7 +155,12 @@ TEST_CASE(paths_of_exports_and_imports_are_not_keys) {
     http_expect(node, "DELETE /_import", "", NULL, 403);
     put(node, "/_export/1", "1");
     put(node, "/_imports", "1");
-    expect_exported(http(node, "GET /_export", "", NULL), 2);
+
+    /* A PUT of this key is refused, but an earlier version has allowed it. */
+    expect_import(node, FILE_OF(record("_import/1", "1")), 200, 1);
+    expect_read(node, "/_import/1", "1");
+    expect_exported(http(node, "GET /_export", "", NULL), 3);
+    put(node, "/_import/1", NULL);
 }
 
 /* The file's versions are older than those of the node. */
@@ -177,7 +183,7 @@ TEST_CASE(import_merges_with_new_versions_and_skips_what_has_expired) {
 
     char *etag = response_header(http(node, "GET /both", "", NULL), "ETag");
     assert_string_equal(http_expect(node, "POST /_import", "", file, 200).body,
-                        "imported 2 keys\n");
+                        "imported 2 keys, and skipped 1 that had expired\n");
     http_expect(node, "GET /both", text("If-None-Match: %s\r\n", etag), NULL,
                 200);
 }
@@ -187,12 +193,21 @@ TEST_CASE(import_merges_with_new_versions_and_skips_what_has_expired) {
 TEST_CASE(query_or_file_of_another_kind_changes_nothing) {
     struct node *node = node_run("");
     char *key = record("key", "1");
+    const char *const bodies[] = {"",
+                                  "backup",
+                                  "estoraje export 1without newlines",
+                                  key,
+                                  text("\n%s", FILE_OF(key)),
+                                  text("estoraje export 2\n%s", key)};
 
     expect_imported(http(node, "PUT /_import?prefix=photos/", "", FILE_OF(key)),
                     400, 0);
-    expect_import(node, key, 400, 0);
-    expect_import(node, text("\n%s", FILE_OF(key)), 400, 0);
-    expect_import(node, text("estoraje export 2\n%s", key), 400, 0);
+    for (size_t i = 0; i < COUNT(bodies); i++) {
+        struct response response = http(node, "PUT /_import", "", bodies[i]);
+
+        expect_imported(response, 400, 0);
+        assert_non_null(strstr(response.body, "curl -T"));
+    }
     assert_true(node_metric(node, "keys") == 0);
 }
 
@@ -367,6 +382,23 @@ TEST_CASE(export_whose_client_stalls_is_given_up_and_logged) {
     FILE *exporter = export_start(node, "1.1");
     WITHIN_MINUTES(3, node_logged(node, "broken off: its client") == 1);
     assert_int_equal(http_finish(exporter).status, 0);
+}
+
+/* Three keys are added for every two that are read. The first keys are more
+ * than the buffers of a socket hold. */
+TEST_CASE(export_ends_beside_a_faster_writer_of_ascending_keys) {
+    enum { FIRST_KEYS = 400, BYTES = 65536 };
+    struct node *node = node_run_without_timeouts("-sync second");
+    char *value = repeated('v', BYTES), *part = malloc(2 * BYTES);
+
+    http_expect_many(node, "PUT /first", value, FIRST_KEYS, 200);
+    FILE *exporter = export_start(node, "1.0");
+    for (int round = 0; fread(part, BYTES, 2, exporter) == 2; round++) {
+        EXPECT(round < 5 * FIRST_KEYS, "the export does not end");
+        for (int i = 0; i < 3; i++)
+            put(node, text("/later/%05d/%d", round, i), value);
+    }
+    assert_true(feof(exporter) && !ferror(exporter));
 }
 
 /* Nothing times out, so whoever had to wait for one of these clients would wait

@@ -67,6 +67,7 @@ TEST_CASE(bad_command_line_is_named_and_changes_nothing) {
 
 TEST_CASE(help_lists_each_flag) {
     MUST("\"$ESTORAJE\" -help >help.log");
+    MUST("head -n 1 help.log | grep -q '^Usage: estoraje'");
     MUST("for flag in etcd name host listen port dataPath sync replace debug;"
          " do grep -qe -$flag help.log || exit 1; done");
     MUST("\"$ESTORAJE\" --help | cmp - help.log");
