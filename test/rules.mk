@@ -118,7 +118,7 @@ $(SIM)/server.so: $(PROGRAM) test/sim/server.[ch] test/sim/build.sh | platform
 
 OPS_TARGETS := $(patsubst test/ops/%.sh,test-%,$(wildcard test/ops/*.sh))
 
-test-ops: $(OPS_TARGETS) ## Try the README and the guide (or one suite: make test-door)
+test-ops: $(OPS_TARGETS) ## Try the README and the guide (or one suite: make test-backup)
 $(OPS_TARGETS): test-%: plain-server
 	@test/ops/$*.sh
 .PHONY: test-ops $(OPS_TARGETS)

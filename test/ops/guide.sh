@@ -1,5 +1,5 @@
 #!/bin/sh
-# make test-guide: Follow the tasks of .ops/README.md, except for backups and the door.
+# make test-guide: Follow the tasks of .ops/README.md, except for backups and the load balancer.
 NEEDS='promtool:prometheus'
 . test/support/machines.sh
 

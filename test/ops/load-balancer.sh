@@ -1,38 +1,39 @@
 #!/bin/sh
-# make test-door: Put HAProxy in front of the nodes, and lock it, as the guide says.
+# make test-load-balancer: Put HAProxy in front of the nodes, and secure the
+# cluster, as the guide says.
 NEEDS='haproxy openssl'
 . test/support/machines.sh
 
 # HAProxy runs on d, but at an address of its own.
-door=10.0.0.5:8000
+balancer=10.0.0.5:8000
 ip address add 10.0.0.5 dev lo && mkdir /run/d/etc/haproxy
-sed -i "s/bind :8000/bind $door/" .ops/haproxy.cfg
+sed -i "s/bind :8000/bind $balancer/" .ops/haproxy.cfg
 
 status() { curl --no-progress-meter -o /dev/null -w '%{http_code}\n' "$@"; }
 signal() { kill "-$1" "$(cat "/run/$2/var/estoraje.pid")"; }
 has_lines() { prints "$1" grep -c . "$2"; }
 
 # A node that is back gets requests only once HAProxy has noticed that.
-door_has_all_nodes() {
+balancer_has_all_nodes() {
     log=/run/d/var/haproxy.log
     prints "$(grep -c 'is DOWN' $log)" grep -c 'is UP' $log
 }
 
-step "The door refuses scripts, and removals however they are spelled, but no keys"
+step "The load balancer refuses scripts, and removals however they are spelled, but no keys"
 on d "echo 'ExecStart=haproxy -W -f /etc/haproxy/haproxy.cfg \$EXTRAOPTS' \
     >/etc/systemd/system/haproxy.service && touch /etc/default/haproxy"
 on d "$(code 'install -y haproxy')"
-eventually sh -c "curl -fI $door/key1 | grep '^content-security-policy: sandbox.$'"
-delete() { status -X DELETE --request-target "$1" $door; }
-for target in /_nodes/delete/.. /%5fnodes%2fdelete/x "http://$door/_nodes/delete/x"; do
+eventually sh -c "curl -fI $balancer/key1 | grep '^content-security-policy: sandbox.$'"
+delete() { status -X DELETE --request-target "$1" $balancer; }
+for target in /_nodes/delete/.. /%5fnodes%2fdelete/x "http://$balancer/_nodes/delete/x"; do
     run prints 403 delete "$target"
 done
 run prints 400 delete x:http://x/_nodes/delete/x
 for target in /_NODES/delete/x /x/../_nodes/delete/x; do run prints 200 delete $target; done
 
-# This second door leads only to a, so that one node gets all transfers.
+# This second load balancer leads only to a, so that one node gets all transfers.
 step "Beside 25 slow transfers, another client writes and reads a large value"
-sed "/server node[23]/d; s/$door/10.0.0.5:8001/; s/estoraje:8000/narrow/" \
+sed "/server node[23]/d; s/$balancer/10.0.0.5:8001/; s/estoraje:8000/narrow/" \
     /run/d/etc/haproxy/haproxy.cfg >/run/narrow.cfg
 run haproxy -D -f /run/narrow.cfg -p /run/narrow.pid
 narrow=10.0.0.5:8001
@@ -53,20 +54,20 @@ kill "$(cat /run/narrow.pid)"
 
 # This leaves out what an import changes: the checksums and the versions.
 records() {
-    curl -fsS "$door/_export?prefix=odd" >/run/export &&
+    curl -fsS "$balancer/_export?prefix=odd" >/run/export &&
         sed -E 's/^[0-9a-f]{8} ([0-9a-f]{8}) [-0-9a-f]{33}/\1/; s/, sum .*//' /run/export |
         LC_ALL=C sort | cksum
 }
-import() { curl -sS -w '%{http_code}' -T "$1" $door/_import; }
+import() { curl -sS -w '%{http_code}' -T "$1" $balancer/_import; }
 
 step "Odd keys, types, expiries, and empty and huge values go round"
-run curl -f -H 'Content-Type: text/x; a="b c"' -H 'TTL: 9000' -d x "$door/odd%20%0A%FF%25/%2E%2E"
-run curl -f -d '' $door/odd-empty
-run curl -f -T /run/huge $door/odd-huge
+run curl -f -H 'Content-Type: text/x; a="b c"' -H 'TTL: 9000' -d x "$balancer/odd%20%0A%FF%25/%2E%2E"
+run curl -f -d '' $balancer/odd-empty
+run curl -f -T /run/huge $balancer/odd-huge
 before=$(records) || fail 'no export'
 mv /run/export /run/backup
 for source in /run/backup -; do
-    run curl -f -X DELETE "$door/odd{%20%0A%FF%25/%2E%2E,-empty,-huge}"
+    run curl -f -X DELETE "$balancer/odd{%20%0A%FF%25/%2E%2E,-empty,-huge}"
     run prints "$(printf 'imported 3 keys\n200')" import $source </run/backup
     run prints "$before" records
 done
@@ -81,29 +82,29 @@ done
 # Three listings go to three nodes, so one of them waits for b.
 step "A frozen node gets few writes, and a listing waits for it"
 signal STOP b
-for _ in a b c; do curl -s "$door/?list&prefix=key" >>/run/listed & done
+for _ in a b c; do curl -s "$balancer/?list&prefix=key" >>/run/listed & done
 eventually has_lines 400 /run/listed
-status -Z --parallel-immediate --parallel-max 8 -d x "$door/frozen[1-200]" >/run/statuses
+status -Z --parallel-immediate --parallel-max 8 -d x "$balancer/frozen[1-200]" >/run/statuses
 run test "$(grep -c 200 /run/statuses)" -ge 194
 
 # The uploads time out after 7 seconds, and the listing is older than they are.
 step "Faulty clients and a node that dies take no other node out"
 printf 'GET /key1 HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\nmalformed\r\n' >/run/request
-run sh -c "curl -s telnet://$door </run/request | grep 'HTTP/1.1 400'"
-status -Z --parallel-immediate -H 'Content-Length: 9' -d x "$door/stalled[1-12]" >/run/statuses
+run sh -c "curl -s telnet://$balancer </run/request | grep 'HTTP/1.1 400'"
+status -Z --parallel-immediate -H 'Content-Length: 9' -d x "$balancer/stalled[1-12]" >/run/statuses
 run prints 12 grep -c 504 /run/statuses
 run has_lines 400 /run/listed
 signal KILL b
 eventually has_lines 600 /run/listed
-run curl -fsS --fail-early -d x "$door/after[1-200]"
+run curl -fsS --fail-early -d x "$balancer/after[1-200]"
 run sh -c '! grep "node[13] is DOWN" /run/d/var/haproxy.log'
 eventually is_healthy 'a b c'
-eventually door_has_all_nodes
+eventually balancer_has_all_nodes
 
-# The writes are chunked, so that the door waits for b until we kill it.
-step "Neither the door nor curl repeats a write when its node dies"
-curl -fsS --fail-early -H 'Transfer-Encoding: chunked' -d x "$door/once?[1-1000000]" 2>/run/error &
-eventually curl -f $door/once
+# The writes are chunked, so that the load balancer waits for b until we kill it.
+step "Neither the load balancer nor curl repeats a write when its node dies"
+curl -fsS --fail-early -H 'Transfer-Encoding: chunked' -d x "$balancer/once?[1-1000000]" 2>/run/error &
+eventually curl -f $balancer/once
 signal STOP b
 eventually sh -c 'curl -s 10.0.0.1:8000/_nodes_discovery | grep false'
 signal KILL b
@@ -117,7 +118,7 @@ eventually is_healthy 'a b c d'
 pair=$(curl -s 10.0.0.1:8000/_cluster_status |
     jq -r '([.nodes[].name] - .partitions[0])[0], .partitions[0][0]')
 on "$pair" 'systemctl stop estoraje'
-for url in "$door/?list" $door/_export; do
+for url in "$balancer/?list" $balancer/_export; do
     run prints '200 18' curl -so /dev/null -w '%{http_code} %{exitcode}' "$url"
     for version in --http1.0 --http2-prior-knowledge; do
         run sh -c "! curl -f -o /dev/null $version '$url'"
@@ -126,24 +127,24 @@ done
 on "$pair" 'systemctl start estoraje'
 eventually is_healthy 'a b c d'
 
-step "A reload with an unknown hostname does not close the door"
+step "A reload with an unknown hostname does not stop the load balancer"
 on d "sed -i.good 's/10.0.0.[1-3]:/unknown.invalid:/' /etc/haproxy/haproxy.cfg"
 on d "$(code 'systemctl reload haproxy')"
 eventually grep -E 'Loading failure|Proxy estoraje stopped' /run/d/var/haproxy.log
-eventually curl -f $door/key1
+eventually curl -f $balancer/key1
 on d 'mv /etc/haproxy/haproxy.cfg.good /etc/haproxy/haproxy.cfg'
 
-step "Locking the door, with a # in each password"
+step "Securing the cluster, with a # in each password"
 on d "($(code 'userlist users' | sed 's/base32/& | sed s,.,a#,/')) >/run/users"
 on d "$(code 'openssl req')"
-eventually curl -k https://$door
-cp /run/d/etc/haproxy/door.crt .
-run sh -c 'openssl x509 -in door.crt -noout -text >/run/certificate'
+eventually curl -k https://$balancer
+cp /run/d/etc/haproxy/estoraje.crt .
+run sh -c 'openssl x509 -in estoraje.crt -noout -text >/run/certificate'
 run prints CA:FALSE grep -o 'CA:[A-Z]*' /run/certificate
 passwords=$(awk '$1 == "user" { print $2 "=" $4 }' /run/users)
 run prints "$(code 'try()' | sed -n 's/.*# //p')" sh -c "$passwords; $(code 'try()')"
 
-step "The unit backs up through the locked door, and only a writer can restore"
+step "The unit backs up the secured cluster, and only a writer can restore"
 on e "$(code 'enable --now estoraje-backup')"
 on e "$passwords; $(code .netrc)"
 on e "$(code 'start estoraje-backup') | grep 'Z has [0-9]* keys$'"
@@ -154,7 +155,7 @@ run prints 200 sh -c "$passwords; $(echo "$restore" | sed "s/writer/writer:\$wri
 # curl reads a key, and then waits for the pipe before it sends a write.
 step "A reload leaves a client's connection open for its next request"
 mkfifo /run/pipe
-client="-s --cacert door.crt -u writer:$(eval "$passwords" && echo "${writer-}") https://$door/key1"
+client="-s --cacert estoraje.crt -u writer:$(eval "$passwords" && echo "${writer-}") https://$balancer/key1"
 sh -c "curl $client -o /run/read --next $client -T /run/pipe \
     -w '%{http_code} after %{num_connects} connects'" >/run/written &
 eventually test -e /run/read
