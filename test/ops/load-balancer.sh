@@ -9,6 +9,9 @@ balancer=10.0.0.5:8000
 ip address add 10.0.0.5 dev lo && mkdir /run/d/etc/haproxy
 sed -i "s/bind :8000/bind $balancer/" .ops/haproxy.cfg
 
+# A listing of 4 MB must not fit into the buffers of the sockets on its way.
+run sh -c 'echo 4096 131072 262144 | tee /proc/sys/net/ipv4/tcp_[rw]mem'
+
 status() { curl --no-progress-meter -o /dev/null -w '%{http_code}\n' "$@"; }
 signal() { kill "-$1" "$(cat "/run/$2/var/estoraje.pid")"; }
 has_lines() { prints "$1" grep -c . "$2"; }
@@ -110,22 +113,22 @@ eventually sh -c 'curl -s 10.0.0.1:8000/_nodes_discovery | grep false'
 signal KILL b
 eventually grep 'error: 502' /run/error
 
-# We stop the node that lacks the first partition, and one that has it. So the
-# first partition keeps its quorum, but those that the two nodes share do not.
 step "A listing or an export that breaks off looks broken"
-set_up d
-eventually is_healthy 'a b c d'
-pair=$(curl -s 10.0.0.1:8000/_cluster_status |
-    jq -r '([.nodes[].name] - .partitions[0])[0], .partitions[0][0]')
-on "$pair" 'systemctl stop estoraje'
+eventually is_healthy 'a b c'
+run curl -fsS -Z -d x "10.0.0.1:8000/long/$(printf %01000d 0)[1-4000]"
 for url in "$balancer/?list" $balancer/_export; do
-    run prints '200 18' curl -so /dev/null -w '%{http_code} %{exitcode}' "$url"
+    eventually balancer_has_all_nodes
     for version in --http1.0 --http2-prior-knowledge; do
         run sh -c "! curl -f -o /dev/null $version '$url'"
     done
+
+    # The client reads one line, and the rest only when the quorum is gone.
+    curl -s -w '%{stderr}%{http_code} %{exitcode}' "$url" 2>/run/result |
+        { read -r _ && on 'b c' 'systemctl stop estoraje' && cat >/dev/null; }
+    run prints '200 18' cat /run/result
+    on 'b c' 'systemctl start estoraje'
+    eventually is_healthy 'a b c'
 done
-on "$pair" 'systemctl start estoraje'
-eventually is_healthy 'a b c d'
 
 step "A reload with an unknown hostname does not stop the load balancer"
 on d "sed -i.good 's/10.0.0.[1-3]:/unknown.invalid:/' /etc/haproxy/haproxy.cfg"
