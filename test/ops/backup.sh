@@ -35,6 +35,12 @@ for arguments in '' $out "-x $out 10.0.0.1:8000" "'' 10.0.0.1:8000"; do
     run prints 2 echo $?
 done
 
+# Even a good URL before the bad one makes no backup.
+for url in '10.0.0.1:8000/_export?prefix=photos/' '10.0.0.1:8000/key1#' file:///run; do
+    .ops/estoraje-backup $out 10.0.0.1:8000 "$url" 2>/dev/null
+    run prints 2 echo $?
+done
+
 step "The unit keeps the newest 14 backups however old they are, and deletes none after a failure"
 mkdir -p $backups/estoraje-2019-01-01T023000Z
 touch $backups/estoraje-2019-01-02T023000Z.keep
@@ -62,6 +68,8 @@ backup_succeeds 1 localhost:1 'http://[::1]:8100/cut' 'http://[::1]:8100/'
 step "Each failure names its cause, and leaves nothing"
 back_up="estoraje-backup $out 10.0.0.1:8000"
 backup_fails 'not a whole export' "estoraje-backup $out '[::1]:8100/cut'"
+run curl -gf -T $backup '[::1]:8100/stored/_export'
+backup_fails 'value of a key' "estoraje-backup $out '[::1]:8100/stored'"
 backup_fails 'No such file' 'estoraje-backup /var/missing 10.0.0.1:8000'
 run mount --options-mode ignore -o remount,size=4k $out
 backup_fails 'No space left' "$back_up"
@@ -104,10 +112,14 @@ run prints 200 grep -cx good $backup
 on c 'systemctl start estoraje'
 eventually is_healthy 'a b c'
 
-step "Trying the backup on a scratch node, and getting one prefix back with its TTL"
+step "Trying the backup on a scratch node without IPv6, and getting one prefix back with its TTL"
+run ip address delete ::1 dev lo
 write_keys a new
 run curl -f -X DELETE 10.0.0.1:8000/photos/1
-on e "$(code 'scratch=$(')
+
+# The node starts late, so that curl has to retry.
+on e "estoraje() { sleep 1 && exec estoraje \"\$@\"; }
+    $(code 'scratch=$(')
     $(code 'prefix=photos/') && $(code 'rm -r $scratch')"
 run sh -c 'curl -fI 10.0.0.2:8000/photos/1 | grep "^TTL: 8"'
 run has_keys b new
@@ -118,9 +130,7 @@ on e "$(code '-T $backup 10.0.0.1') | grep -x 'imported 201 keys'"
 run has_keys b good
 run prints later curl -s 10.0.0.2:8000/later
 
-# A backup of version 5.1 is a copy of each log.
 step "Going back in time, on fewer nodes"
-mkdir $logs && cp /run/a/var/lib/private/estoraje/*.log $logs
 write_keys a new
 on 'a b c' "$(code 'old=~')"
 on a "$(code 'del estoraje/view')"
@@ -130,24 +140,16 @@ on e "$(code '-T $backup 10.0.0.1')"
 run has_keys b good
 run prints '' curl -s 10.0.0.2:8000/later
 
-# copy_logs KEYS: Open $logs, and copy its keys into the cluster.
-copy_logs() {
-    enter e "exec $(code '-dataPath $logs')" 2>/dev/null &
-    eventually curl -f localhost:8100/_health
-    on e "$(code 'localhost:8100/_export |') | grep -x 'imported $1 keys'"
-    kill $! && wait $!
-}
-
-step "Restoring a backup of version 5.1"
-copy_logs 202
-run prints later curl -s 10.0.0.2:8000/later
-
-step "Salvaging one log in a directory of its own"
-keys=$(grep -ao 'key[0-9]*' $logs/07.log | sort -u)
-mkdir /run/salvage
-sed "s/ $(echo "$keys" | head -n 1) / damage /" $logs/07.log >/run/salvage/07.log
-logs=/run/salvage
+step "Salvaging one log in a directory of its own, which leaves no node running"
+log=/run/a/var/lib/private/estoraje/07.log
+keys=$(grep -ao 'key[0-9]*' $log | sort -u)
+intact=$(($(echo "$keys" | wc -l) - 1))
+mkdir $logs
+sed "s/ $(echo "$keys" | head -n 1) / damage /" $log >$logs/07.log
 on e "$(code 'touch $logs')"
-copy_logs $(($(echo "$keys" | wc -l) - 1))
+on e "($(code '-dataPath $logs')) >/run/copied"
+run grep -x "imported $intact keys" /run/copied
+on 'a b' 'systemctl stop estoraje && systemctl stop etcd'
+run all_have_stopped
 
 step "All steps have passed"

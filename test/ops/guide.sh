@@ -30,6 +30,9 @@ on a "$(code 'prefix=old/')"
 run prints older curl -s '10.0.0.1:8000/?list&prefix=old'
 run has_keys b old
 
+step "Deleting a prefix that has no keys"
+on a "$(code 'prefix=old/')"
+
 step "An upgrade"
 on c "$(code 'make install') && $(code 'systemctl restart estoraje')"
 eventually is_healthy 'a b c'

@@ -167,4 +167,8 @@ eventually grep 'Proxy estoraje stopped' /run/d/var/haproxy.log
 echo value >/run/pipe
 eventually grep '200 after 0 connects' /run/written
 
+step "Going back in time keeps the clients away"
+on d "$(code 'stop haproxy')"
+run prints 7 curl -ks -w '%{exitcode}' https://$balancer
+
 step "All steps have passed"
