@@ -92,6 +92,7 @@ view() {
 
 names() { cut -d ' ' -f 2 | grep -x 'node[1-9]' | sort; }
 members() { view | names; }
+staying_members() { view | grep -vw Leaving | names; }
 nobody_is_leaving() { ! view | grep -qw Leaving; }
 
 # Print as many unused names as the cluster needs to have NODES nodes.
@@ -171,6 +172,35 @@ launch_node() {
         -port "$(port "$1")" -dataPath "data/$1"
 }
 
+# ask_etcd REQUEST [FIELDS]: Send a request about the view, without needing etcdctl.
+ask_etcd() {
+    key=$(printf estoraje/view | base64)
+    curl --fail -d "{\"key\":\"$key\"${2:+,$2}}" "$(url etcd)/v3/kv/$1"
+}
+
+epoch() { echo "$1" | awk 'NR == 1 { print $6 + 0 }'; }
+
+# Give etcd the nodes' newest view, if it has none or an older one. We read their
+# copy first, so that a change in between cannot make etcd look old.
+put_view_back() {
+    saved=$(view)
+    reply=$(ask_etcd range) || give_up "etcd does not respond. See data/etcd.log."
+    stored=$(echo "$reply" | sed -n 's/.*"value": *"\([^"]*\)".*/\1/p' | base64 --decode)
+
+    clusters=$(echo "$stored" | grep -hos ' cluster [0-9a-f]*' - data/node?/view | sort -u)
+    [ "$(echo "$clusters" | wc -l)" -eq 1 ] ||
+        give_up "data/ has views of different clusters. Compare the first lines of\
+ data/node*/view, and move data/etcd and the unwanted nodes' directories away."
+
+    [ "$(epoch "$stored")" -lt "$(epoch "$saved")" ] || return 0
+    value=$(echo "$saved" | base64 | tr -d '\n')
+    ask_etcd put "\"value\":\"$value\"" >/dev/null ||
+        give_up "etcd does not store the view. See data/etcd.log."
+    echo "etcd had lost the newest list of nodes, so a node's copy has been put back."
+}
+
+has_view() { [ -e "data/$1/view" ]; }
+agrees_with_etcd() { curl "$(url "$1")/_cluster_status" | grep -q '"etcd":true'; }
 is_listening() { curl --fail -o /dev/null "$(url "$1")/_health"; }
 
 # A 200 from /_ready promises half of the partitions. Only "ok" promises all.
@@ -180,6 +210,9 @@ is_ready() {
     node*) [ "$(curl "$(url "$1")/_ready")" = ok ] ;;
     esac && is_running "$1"
 }
+
+has_no_loss() { ! curl "$(url "$1")/_ready" | grep -q accept-loss; }
+is_ready_or_has_loss() { is_ready "$1" || ! has_no_loss "$1"; }
 
 # A node is ready as soon as it reaches a quorum. But the cluster survives the
 # loss of a node only when all nodes have joined, and have links to each other.
@@ -223,6 +256,31 @@ END
     [ $# -le 3 ] || echo "  Remove one:      curl -X DELETE $first/_nodes/delete/$last"
 }
 
+# An empty node believes etcd, and would found a second cluster if etcd had no
+# view. So the members that have a view start first. If one of them refuses its
+# directory, we show why before we change anything.
+start_members() {
+    for node in $(members); do
+        if has_view "$node"; then launch_node "$node"; else terminate "$node"; fi
+    done
+    intact=$(for node in $(staying_members); do has_view "$node" && echo "$node"; done)
+    await is_listening $intact
+    put_view_back
+    await agrees_with_etcd $intact
+
+    for node in $(members); do launch_node "$node"; done
+    await is_listening $(staying_members)
+}
+
+# check_loss NAME...: Give up if the first of these nodes reports lost data.
+# Waiting does not bring two lost replicas back. But if the user has accepted the
+# loss, the nodes need a moment to act on that.
+check_loss() {
+    await is_ready_or_has_loss "$1"
+    wait_until 5 has_no_loss "$1" || give_up "$1 says: $(curl "$(url "$1")/_ready")
+The data directories are in data/. Afterwards, run \`make start\` again."
+}
+
 start() {
     case $NODES in
     [3-9]) ;;
@@ -242,10 +300,7 @@ start() {
         --data-dir data/etcd --listen-peer-urls "$(url etcd-peers)" \
         --listen-client-urls "$(url etcd)" --advertise-client-urls "$(url etcd)"
     await is_ready etcd
-
-    # If a member refuses its directory, we show why before we change anything.
-    for node in $(members); do launch_node "$node"; done
-    await is_listening $(view | grep -vw Leaving | names)
+    start_members
 
     # A removal that is under way must end before we count the members.
     wait_until 60 nobody_is_leaving ||
@@ -256,10 +311,11 @@ start() {
     # over its keys, and it can join again only with an empty directory.
     for node in $(newcomers); do
         terminate "$node"
-        [ ! -e "data/$node/view" ] || rm -r "data/$node"
+        ! has_view "$node" || rm -r "data/$node"
         launch_node "$node"
         nodes="$nodes $node"
     done
+    check_loss $nodes
     await is_ready $nodes
     await is_settled $nodes
     welcome $(members)
@@ -278,13 +334,31 @@ stop() {
     fi
 }
 
-# Print the status that the first responding node reports, without the partitions.
+# Turn the JSON of /_cluster_status into a table. With a line for each field, the
+# row of a node is complete at its last field, missing_bytes.
+print_table() {
+    tr ',{}' '[\n*]' | sed 's/":/ /; s/"//g; s/true$/yes/; s/false$/no/' | awk '
+        BEGIN {
+            row = "%-6s %-16s %-8s %-9s %11s %11s\n"
+            printf row, "NODE", "ADDRESS", "STATUS", "REACHABLE", "BYTES", "MISSING"
+        }
+        { field[$1] = $2 }
+        $1 == "missing_bytes" {
+            printf row, field["name"], field["address"], field["status"],
+                field["reachable"], field["bytes"], field["missing_bytes"]
+        }
+        END {
+            if (field["moving"] == "yes") print "Data is moving between the nodes."
+            if (field["etcd"] == "no") print "etcd is not usable. See data/node*.log."
+        }'
+}
+
+# Print the status that the first responding node reports.
 status() {
     for node in $ALL_NODES; do
         is_running "$node" || continue
         json=$(curl --fail "$(url "$node")/_cluster_status") || continue
-        echo "$json" | tr -d ' \n' | sed 's/,"partitions".*/}/' |
-            awk '{ gsub(/[{]"name"/, "\n  &"); print }'
+        echo "$json" | print_table
         return
     done
     fail "No node responds. Run \`make start\` to start the cluster."

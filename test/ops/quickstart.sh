@@ -37,7 +37,7 @@ run cmp copy.png .ops/ring.png
 
 step "make start adds a removed node again only if asked, and then keeps it"
 run make stop start
-run prints 3 sh -c 'make status | grep -c name'
+run prints 3 sh -c 'make status | grep -c Ready'
 run make start NODES=4
 run make stop
 run all_have_stopped
@@ -51,7 +51,7 @@ step "make status shows a node that has been killed"
 run curl -fX DELETE localhost:8000/_nodes/delete/node4
 run make start
 kill -9 "$(cat data/node3.pid)"
-eventually sh -c 'make status | grep "node3.*false"'
+eventually sh -c 'make status | grep -E "^node3 +127.0.0.1:8002 +Ready +no +[0-9]+ +0$"'
 
 step "The ring page$(command -v chromium >/dev/null || echo ' is skipped without chromium')"
 eventually page_shows '>32 partitions lack a replica'
@@ -72,13 +72,44 @@ eventually sh -c '! curl localhost:8002/_health'
 run make start
 run grep -x hello data/node3/01.log
 
+step "make start soon names the cure when two directories have been deleted"
+run make stop
+rm -r data/node2 data/node3
+run sh -c 'timeout 20 make start 2>&1 | grep accept-loss'
+touch data/node2/accept-loss
+run make start
+run prints hello curl -s localhost:8002/greeting
+
+# puts_view_back NODES: The last node is new, and must join the same cluster.
+puts_view_back() {
+    run sh -c "make start NODES=$1 >/run/started && grep 'put back' /run/started"
+    run prints hello curl -s "localhost:$((7999 + $1))/greeting"
+    run make stop
+}
+
+step "make start puts the view back into an empty etcd, before it starts an empty node"
+run make stop
+mv data/etcd /run/old-etcd && rm -r data/node1
+puts_view_back 4
+
+step "make start replaces an older view in etcd"
+rm -r data/etcd && mv /run/old-etcd data/etcd
+puts_view_back 5
+
+step "make start does not choose between two clusters"
+mkdir data/node9 && sed '1s/cluster [^ ]*/cluster 1/' data/node1/view >data/node9/view
+run sh -c 'make start 2>&1 | grep "different clusters"'
+rm -r data/node9
+run make start
+
 step "make stop, after the checkout has been renamed"
 mv '/run/a checkout' /run/renamed
 cd /run/renamed || exit 1
 run make stop
 run all_have_stopped
 
-step "make start shows why a node refuses its directory"
+step "make start shows why a node refuses its directory, and keeps a damaged view out of etcd"
+rm -r data/etcd
 sed -i '1s/cluster/damaged/' data/node?/view
 run sh -c 'make start 2>&1 | grep "view is corrupt"'
 run all_have_stopped
