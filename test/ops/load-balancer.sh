@@ -106,7 +106,8 @@ eventually balancer_has_all_nodes
 
 # The writes are chunked, so that the load balancer waits for b until we kill it.
 step "Neither the load balancer nor curl repeats a write when its node dies"
-curl -fsS --fail-early -H 'Transfer-Encoding: chunked' -d x "$balancer/once?[1-1000000]" 2>/run/error &
+curl -fsS --fail-early -H 'Transfer-Encoding: chunked' -d x \
+    "$balancer/once?[1-1000000]" 2>/run/error &
 eventually curl -f $balancer/once
 signal STOP b
 eventually sh -c 'curl -s 10.0.0.1:8000/_nodes_discovery | grep false'
