@@ -141,7 +141,8 @@ run has_keys b good
 run prints '' curl -s 10.0.0.2:8000/later
 
 step "Salvaging one log in a directory of its own, which leaves no node running"
-log=/run/a/var/lib/private/estoraje/07.log
+log=/run/stopped.log
+cp /run/a/old-*/07.log $log
 keys=$(grep -ao 'key[0-9]*' $log | sort -u)
 intact=$(($(echo "$keys" | wc -l) - 1))
 mkdir $logs
