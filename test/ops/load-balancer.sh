@@ -9,9 +9,6 @@ balancer=10.0.0.5:8000
 ip address add 10.0.0.5 dev lo && mkdir /run/d/etc/haproxy
 sed -i "s/bind :8000/bind $balancer/" .ops/haproxy.cfg
 
-# A listing of 4 MB must not fit into the buffers of the sockets on its way.
-run sh -c 'echo 4096 131072 262144 | tee /proc/sys/net/ipv4/tcp_[rw]mem'
-
 status() { curl --no-progress-meter -o /dev/null -w '%{http_code}\n' "$@"; }
 signal() { kill "-$1" "$(cat "/run/$2/var/estoraje.pid")"; }
 has_lines() { prints "$1" grep -c . "$2"; }
@@ -117,6 +114,13 @@ eventually grep 'error: 502' /run/error
 step "A listing or an export that breaks off looks broken"
 eventually is_healthy 'a b c'
 run curl -fsS -Z -d x "10.0.0.1:8000/long/$(printf %01000d 0)[1-4000]"
+
+# A listing of 4 MB must not fit into the buffers of the sockets on its way. The
+# restart closes the connections whose buffers have grown already.
+run sh -c 'echo 4096 131072 262144 | tee /proc/sys/net/ipv4/tcp_[rw]mem'
+eventually balancer_has_all_nodes
+on d 'systemctl restart haproxy'
+eventually curl -f $balancer/key1
 for url in "$balancer/?list" $balancer/_export; do
     eventually balancer_has_all_nodes
     for version in --http1.0 --http2-prior-knowledge; do
