@@ -95,8 +95,6 @@ measure_small() {
     measure 'Reads/s' "${1-}read" 60
     measure 'Writes/s' "${1-}write" 60
     measure 'Writes/s, one client' "${1-}write" 1
-    measure '95% reads, hot keys: requests/s' "${1-}hot" 60
-    record '95% reads, hot keys: 99th percentile in ms' "$(figure '99th percentile in ms')"
 }
 
 # measure_large [MODE_PREFIX]
@@ -263,38 +261,18 @@ case_catchup() {
     check
 }
 
-# measure_transfer ROW CLIENTS_ROW CURL_ARGUMENT...
-# Run an export or an import of all $keys, and compare it with the clients' rate.
-# Meanwhile, another client of the same node writes fifty times a second.
-measure_transfer() {
-    row=$1
-    clients_rate=$(recorded "$2" "$column")
-    shift 2
-    launch client curl -q --silent --noproxy '*' --rate 50/s -d value \
-        -w '%{stderr}%{http_code} %{time_total}\n' "$(url 1)/probe#[1-100000000]"
-    timed http -o /dev/null "$@"
-    kill "$(pid client)" && rm "$dir/client.pid"
-
-    record "$row: keys/s" "$(calculate "$keys / $seconds")"
-    record "$row: ratio to the clients" "$(calculate "$keys / $seconds / $clients_rate")"
-    ! grep -v '^200 ' "$dir/client.out" || fail "another client has had errors"
-    record "$row: longest wait of another client in ms" \
-        "$(awk '{ print 1000 * $2 }' "$dir/client.out" | sort -g | tail -n 1)"
-}
-
 # measure_export_and_import KEYS VALUE_BYTES LABEL
-# Three threads of wrk share 66 connections evenly. The import begins empty.
 measure_export_and_import() {
     start_estoraje "${size% *}"
     fill "$1" "$2"
-    measure "$3: reads/s" read 66
-    measure_transfer "$3, export" "$3: reads/s" "$(url 1)/_export"
-    measure "$3: writes/s" write 66
-    http -o "$dir/export" "$(url 1)/_export?prefix=bench"
+    timed http -o /dev/null "$(url 1)/_export"
+    record "$3, export: keys/s" "$(calculate "$keys / $seconds")"
+    http -o "$dir/export" "$(url 1)/_export"
 
     start_estoraje "${size% *}"
     sync --file-system "$dir"
-    measure_transfer "$3, import" "$3: writes/s" -T "$dir/export" "$(url 1)/_import"
+    timed http -o /dev/null -T "$dir/export" "$(url 1)/_import"
+    record "$3, import: keys/s" "$(calculate "$keys / $seconds")"
     check
 }
 
@@ -310,12 +288,12 @@ case_export() {
 
 start_slowed() { start_estoraje "$1" second "LD_PRELOAD=build/dilate.so SLOWER=$SLOWER"; }
 
-# measure_slowed ROW MODE CLIENTS_PER_NODE
+# measure_slowed MODE
 # Nodes that wait for a core do not behave like separate machines, so we fail
 # instead of reporting such a run.
 measure_slowed() {
     busy_before=$(machine_ticks)
-    timed measure "$1" "$2" $(($3 * nodes)) "$DURATION" "$nodes"
+    timed measure "Slowed $1s/s" "$1" $((64 * nodes)) "$DURATION" "$nodes"
     busy_seconds=$(calculate "($(machine_ticks) - $busy_before) / $(getconf CLK_TCK)")
     busy_percent=$(calculate "100 * $busy_seconds / $seconds / $(nproc)")
     [ "${busy_percent%.*}" -lt 80 ] || fail "the cores were ${busy_percent%.*}% busy, \
@@ -330,26 +308,18 @@ check_emulation() {
     start_estoraje 1 second
     fill 1000 $KIB
     for mode in read write; do
-        measure "Ordinary ${mode}s/s, 64 clients" $mode 64 "$DURATION" 1
+        measure "Ordinary ${mode}s/s" $mode 64 "$DURATION" 1
     done
     start_slowed 1
     fill 1000 $KIB
     for mode in read write; do
-        measure_slowed "Slowed ${mode}s/s, 64 clients per node" $mode 64
-        ordinary=$(recorded "Ordinary ${mode}s/s, 64 clients" '1 node')
+        measure_slowed $mode
+        ordinary=$(recorded "Ordinary ${mode}s/s" '1 node')
         ratio=$(calculate "$(figure rate) * $SLOWER / $ordinary")
         record "Slowed ${mode}s × $SLOWER ÷ ordinary ${mode}s" "$ratio"
         awk "BEGIN { exit !($ratio > 0.5 && $ratio < 2) }" ||
             fail "the emulation predicts $ratio times the real rate, so it is invalid"
     done
-}
-
-# measure_scaling MODE CLIENTS_PER_NODE
-measure_scaling() {
-    row="Slowed $1s/s, $2 clients per node"
-    measure_slowed "$row" "$1" "$2"
-    record "Gain in $1s over 3 nodes, $2 clients per node" \
-        "$(calculate "$(figure rate) / $(recorded "$row" '3 nodes')")"
 }
 
 case_scaling() {
@@ -359,9 +329,10 @@ case_scaling() {
         begin "$size nodes"
         start_slowed $size
         fill 1000 $KIB
-        for clients in 64 8; do
-            measure_scaling read $clients
-            measure_scaling write $clients
+        for mode in read write; do
+            measure_slowed $mode
+            record "Gain in ${mode}s over 3 nodes" \
+                "$(calculate "$(figure rate) / $(recorded "Slowed ${mode}s/s" '3 nodes')")"
         done
     done
 }

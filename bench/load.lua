@@ -20,12 +20,11 @@ local function format(method, path, body)
         .. "\r\n" .. (body or "")
 end
 
--- Keys are numbered from 1. Each value begins with the path of its key. We write
--- with POST, which means the same as PUT, because the Go original has no PUT.
+-- Keys are numbered from 1. Each value begins with the path of its key.
 local function path_of(key) return string.format("/bench-%08d", key) end
 local function value_of(key) return path_of(key) .. padding end
 local function get(key) return format("GET", path_of(key)) end
-local function put(key) return format("POST", path_of(key), value_of(key)) end
+local function put(key) return format("PUT", path_of(key), value_of(key)) end
 
 -- etcd wants base64, in which any four letters or digits stand for three bytes.
 local function base64_of_length(bytes)
@@ -38,29 +37,12 @@ end
 local function etcd_get(key) return etcd("range", key, "") end
 local function etcd_put(key) return etcd("put", key, etcd_value) end
 
-local function mix(read_share, read, write)
-    return function(key) return math.random() < read_share and read(key) or write(key) end
+local function mix(read, write)
+    return function(key) return math.random(2) == 1 and read(key) or write(key) end
 end
 
 local function at_random(make_request)
     function request() return make_request(math.random(key_count)) end
-end
-
--- Choose key k with a weight of 1 / k^0.99. The constant is that of YCSB.
-local function zipfian(make_request)
-    local sums = { [0] = 0 } -- sums[k] is the weight of the keys from 1 to k.
-    for key = 1, key_count do sums[key] = sums[key - 1] + 1 / key ^ 0.99 end
-
-    -- Search for the first key whose sum exceeds a random part of the total.
-    function request()
-        local target = math.random() * sums[key_count]
-        local low, high = 1, key_count
-        while low < high do
-            local middle = math.floor((low + high) / 2)
-            if sums[middle] > target then high = middle else low = middle + 1 end
-        end
-        return make_request(low)
-    end
 end
 
 -- Jump through the keys by a large prime, so that none comes twice in one pass.
@@ -117,14 +99,12 @@ local MODES = {
     read = { at_random, get, reads_values = true },
     cold = { scattered, get, reads_values = true },
     write = { at_random, put },
-    mixed = { at_random, mix(0.5, get, put) },
-    hot = { zipfian, mix(0.95, get, put) },
+    mixed = { at_random, mix(get, put) },
     fill = { once_each, put },
     check = { check },
     etcd_read = { at_random, etcd_get, reads_values = true },
     etcd_write = { at_random, etcd_put },
-    etcd_mixed = { at_random, mix(0.5, etcd_get, etcd_put) },
-    etcd_hot = { zipfian, mix(0.95, etcd_get, etcd_put) },
+    etcd_mixed = { at_random, mix(etcd_get, etcd_put) },
     etcd_fill = { once_each, etcd_put },
 }
 
