@@ -6,6 +6,7 @@
 #
 #   CASES     the functions case_* to run; 'requests large pause sustained'
 #   ESTORAJE  the executable to measure
+#   STORES    which stores the cases "requests" and "large" measure; 'estoraje etcd'
 #   ROUNDS    how often each figure is measured; 3
 #   DURATION  the seconds per run; 4. The sustained run takes 8 times as long
 #   SLOWER    how many times slower the case "scaling" makes each node; 30
@@ -18,6 +19,7 @@ cd "$(dirname "$0")/.."
 
 : "${CASES:=requests large pause sustained}" "${ESTORAJE:=./estoraje}" "${ROUNDS:=3}"
 : "${DURATION:=4}" "${SLOWER:=30}" "${PORT:=21000}" "${DIR:=build}"
+: "${STORES:=estoraje etcd}"
 TIMEOUT=600 # We give up on a step after so many seconds.
 KIB=1024
 MIB=1048576
@@ -36,10 +38,14 @@ begin() {
 # report NAME FIGURE: Print a figure, but leave it out of the table.
 report() { printf '    %s: %g\n' "$1" "$2" >&2; }
 
-# record ROW FIGURE
+# record ROW FIGURE [INTERFACE]: A figure of etcd always names its interface.
 record() {
+    case $column in
+    etcd*) interface=${3:-gateway} ;;
+    *) interface= ;;
+    esac
     report "$1" "$2"
-    echo "$1|$column|$2" >>"$dir/results"
+    echo "$1|$column|$2|$interface" >>"$dir/results"
 }
 
 # recorded ROW COLUMN: Print the latest such figure.
@@ -50,12 +56,13 @@ distinct() { cut -d '|' -f "$1" "$dir/results" | awk '!seen[$0]++'; }
 
 # Print the median and the range of the figures in the input, with three digits.
 print_cell() {
-    cut -d '|' -f 3 | sort -g | awk '
+    sort -g -t '|' -k 3 | awk -F '|' '
         function short(x) { return sprintf("%.3g", x) + 0 }
-        { sorted[NR] = $1 }
+        { sorted[NR] = $3; interface = $4 }
         END {
             if (NR > 0) printf " %s", short(sorted[int((NR + 1) / 2)])
             if (NR > 1) printf " (%s–%s)", short(sorted[1]), short(sorted[NR])
+            if (interface) printf ", %s", interface
             printf " |"
         }'
 }
@@ -75,37 +82,50 @@ print_table() {
 
 # ---- What a request costs.
 
-# measure_stores FUNCTION: Start each of the four stores, and call the function.
+# measure_stores WORKLOAD: Call STORE_WORKLOAD for one server, and for three.
 measure_stores() {
     for size in '1 node' '3 nodes'; do
-        begin "estoraje, $size"
-        start_estoraje "${size% *}"
-        "$1"
-        [ "$round" != 1 ] || check
-
-        begin "etcd, $(echo "$size" | sed s/node/member/)"
-        start_etcd "${size% *}"
-        "$1" etcd_
+        for store in $STORES; do
+            begin "$(echo "$store, $size" | sed /etcd/s/node/member/)"
+            "${store}_$1" "${size% *}"
+        done
     done
 }
 
-# measure_small [MODE_PREFIX]
-measure_small() {
-    fill 5000 $KIB "${1-}"
-    measure 'Reads/s' "${1-}read" 60
-    measure 'Writes/s' "${1-}write" 60
-    measure 'Writes/s, one client' "${1-}write" 1
+estoraje_requests() {
+    start_estoraje "$1"
+    fill 5000 $KIB
+    measure 'Reads/s' read 60
+    measure 'Writes/s' write 60
+    measure 'Writes/s, one client' write 1
+    check
 }
 
-# measure_large [MODE_PREFIX]
-measure_large() {
-    fill 64 $MIB "${1-}"
-    measure '1 MiB: reads/s' "${1-}read" 6
-    measure '1 MiB: writes/s' "${1-}write" 6
+etcd_requests() {
+    start_etcd "$1"
+    fill 5000 $KIB etcd_
+    measure_grpc 'Reads/s' read 60
+    measure_grpc 'Writes/s' write 60
+    measure_grpc 'Writes/s, one client' write 1
 }
 
-case_requests() { measure_stores measure_small; }
-case_large() { measure_stores measure_large; }
+estoraje_large() {
+    start_estoraje "$1"
+    fill 64 $MIB
+    measure '1 MiB: reads/s' read 6
+    measure '1 MiB: writes/s' write 6
+    check
+}
+
+etcd_large() {
+    start_etcd "$1"
+    fill 1 $MIB etcd_
+    measure_grpc '1 MiB: reads/s' read 6
+    measure_grpc '1 MiB: writes/s' write 6
+}
+
+case_requests() { measure_stores requests; }
+case_large() { measure_stores large; }
 
 # ---- What a client notices when one server of three fails.
 
@@ -156,10 +176,6 @@ case_pause() {
 
         begin 'etcd, 3 members'
         start_etcd 3
-        for leader in 25 26 27; do
-            ! http "$(url $leader)/metrics" | grep -qx 'etcd_server_is_leader 1' ||
-                break
-        done
         measure_pause "$fault" "$leader" "$(url $((leader == 25 ? 26 : 25)))/v3/kv/put"
     done
 }
@@ -363,6 +379,11 @@ echo "$(nproc) CPUs ($(grep -Po -m 1 'model name\s*: \K.*' /proc/cpuinfo))," \
     "$(uname -sm), $(df --output=fstype "$dir" | tail -n 1);" \
     "$ROUNDS rounds with runs of $DURATION s"
 print_table
+if ! has_h2load; then
+    printf '\n%s\n' "etcd's gRPC is left out, because h2load (nghttp2-client) is missing."
+elif grep -q gRPC "$dir/results"; then
+    printf '\n%s\n' 'Over gRPC, all requests of a run are the same, so they use one key or range.'
+fi
 if grep -q killed "$dir/results" && command -v gnuplot >/dev/null; then
     draw_pause
 fi

@@ -102,8 +102,6 @@ local MODES = {
     mixed = { at_random, mix(get, put) },
     fill = { once_each, put },
     check = { check },
-    etcd_read = { at_random, etcd_get, reads_values = true },
-    etcd_write = { at_random, etcd_put },
     etcd_mixed = { at_random, mix(etcd_get, etcd_put) },
     etcd_fill = { once_each, etcd_put },
 }

@@ -1,5 +1,5 @@
 # shellcheck shell=sh disable=SC2034,SC2154 # bench.sh shares our variables.
-# The tools with which bench.sh starts servers, runs wrk and measures.
+# The tools with which bench.sh starts servers, runs clients and measures.
 #
 # Server N listens on PORT+N. Each running process has a file NAME.pid in $dir,
 # so that stop_all can always find it.
@@ -94,18 +94,23 @@ is_healthy() { http "$1/health"; }
 
 # start_etcd MEMBERS: They are the servers from 25 on, and use three ports more
 # for each other. etcd would obey the user's ETCD_* variables, so it gets none.
+# Set $leader to the number of the server that they have elected.
 start_etcd() {
     members=$(seq 25 $((24 + $1)))
     peers=$(for n in $members; do echo "$n=$(url $((n + 3)))"; done | paste -s -d ,)
     for n in $members; do
         launch "server$n" env -i PATH="$PATH" ETCD_UNSUPPORTED_ARCH=arm64 etcd \
             --name "$n" --data-dir "$dir/server$n" --initial-cluster "$peers" \
+            --quota-backend-bytes $((8192 * MIB)) \
             --listen-client-urls "$(url "$n")" \
             --advertise-client-urls "$(url "$n")" \
             --listen-peer-urls "$(url $((n + 3)))" \
             --initial-advertise-peer-urls "$(url $((n + 3)))"
     done
     await_servers 25 $((24 + $1)) is_healthy
+    for leader in $members; do
+        ! http "$(url "$leader")/metrics" | grep -qx 'etcd_server_is_leader 1' || break
+    done
 }
 
 # A node is settled when it serves all keys, and says that all $nodes have joined.
@@ -180,4 +185,82 @@ drop_logs() {
     for log in "$dir"/server*/*.log; do
         dd if="$log" iflag=nocache count=0 status=none
     done
+}
+
+# ---- etcd's gRPC. h2load posts one message again and again, which we encode here.
+
+has_h2load() { command -v h2load >/dev/null; }
+print_byte() { printf '%b' "\\0$(printf %o "$1")"; }
+
+# print_field NUMBER: Print the input as a field of Protocol Buffers. Its length
+# comes in groups of seven bits, and the eighth bit says that more will follow.
+print_field() {
+    length=$(tee "$dir/field" | wc -c)
+    print_byte $((8 * $1 + 2))
+    while [ "$length" -ge 128 ]; do
+        print_byte $((128 + length % 128))
+        length=$((length / 128))
+    done
+    print_byte "$length"
+    cat "$dir/field"
+}
+
+# print_key NUMBER: These are the keys of load.lua.
+print_key() { printf %020d "$1" | base64 -d; }
+
+# prepare_grpc MODE: Write the file "request". Set $method, and set $least_bytes
+# to the size that a right response has at least.
+prepare_grpc() {
+    print_key 1 | print_field 1 >"$dir/message"
+    case $1 in
+    read) method=Range least_bytes=$value_bytes ;;
+    write)
+        method=Put least_bytes=0
+        head -c "$value_bytes" /dev/urandom | print_field 2
+        ;;
+    esac >>"$dir/message"
+
+    # gRPC puts a zero and four bytes of length before a message.
+    length=$(wc -c <"$dir/message")
+    for bits in 32 24 16 8 0; do
+        print_byte $(((length >> bits) % 256))
+    done | cat - "$dir/message" >"$dir/request"
+}
+
+# revision MEMBER: Each write raises etcd's revision by one.
+revision() {
+    http --max-time 30 -d '{"key":"AA=="}' "$(url "$1")/v3/kv/range" |
+        grep -Po '"revision": *"\K\d+' || fail "a member of etcd does not respond"
+}
+
+# measure_grpc ROW MODE CLIENTS
+# The clients of a member share one connection, and a single client asks the leader.
+# An error has status 200 too, but it has no body and leaves the revision as it is.
+measure_grpc() {
+    has_h2load || return 0
+    prepare_grpc "$2"
+    targets=$members
+    [ "$3" != 1 ] || targets=$leader
+    old_revision=$(revision "$leader")
+    for n in $targets; do
+        launch "h2load$n" h2load -c 1 -m $(($3 / $(echo "$targets" | wc -w))) \
+            -D "$DURATION" -d "$dir/request" -H 'content-type: application/grpc' \
+            -H 'te: trailers' "$(url "$n")/etcdserverpb.KV/$method"
+    done
+
+    total=0
+    for n in $targets; do
+        finish "h2load$n"
+        responses=$(grep -Po '[1-9]\d*(?= succeeded, 0 failed)' "$dir/h2load$n.out") ||
+            fail "h2load has failed: $(grep ^requests "$dir/h2load$n.out")"
+        bytes=$(grep -Po '\d+(?=\) data)' "$dir/h2load$n.out")
+        [ "$bytes" -ge $((responses * least_bytes)) ] ||
+            fail "etcd has sent only $bytes bytes in $responses responses"
+        total=$((total + responses))
+        new_revision=$(revision "$n")
+    done
+    stored=$((new_revision - old_revision))
+    [ "$2" != write ] || [ $stored -ge $total ] ||
+        fail "etcd has stored only $stored of $total writes"
+    record "$1" "$(calculate "$total / $DURATION")" gRPC
 }
