@@ -6,9 +6,10 @@
 #
 #   CASES     the functions case_* to run; 'requests large pause sustained'
 #   ESTORAJE  the executable to measure
-#   STORES    which stores the cases "requests" and "large" measure; 'estoraje etcd'
+#   STORES    the stores in the cases "requests", "large" and "keys"; 'estoraje etcd'
 #   ROUNDS    how often each figure is measured; 3
 #   DURATION  the seconds per run; 4. The sustained run takes 8 times as long
+#   KEYS      how many keys the case "keys" stores; 1000000
 #   SLOWER    how many times slower the case "scaling" makes each node; 30
 #   PORT      the servers use the 30 ports after this one; 21000
 #   DIR       where the servers keep their data. The default is build/, because
@@ -19,7 +20,7 @@ cd "$(dirname "$0")/.."
 
 : "${CASES:=requests large pause sustained}" "${ESTORAJE:=./estoraje}" "${ROUNDS:=3}"
 : "${DURATION:=4}" "${SLOWER:=30}" "${PORT:=21000}" "${DIR:=build}"
-: "${STORES:=estoraje etcd}"
+: "${STORES:=estoraje etcd}" "${KEYS:=1000000}"
 TIMEOUT=600 # We give up on a step after so many seconds.
 KIB=1024
 MIB=1048576
@@ -257,26 +258,6 @@ case_cold() {
     record 'MB/s of a cold restart' "$(calculate "1024 * $MIB / 1e6 / $seconds")"
 }
 
-has_all_keys() { [ "$(keys_of_node3)" = "$keys" ]; }
-
-catch_up() {
-    start_nodes 3 3
-    wait_for has_all_keys
-}
-
-case_catchup() {
-    begin 'estoraje, 3 nodes'
-    start_estoraje 3 second
-    finish server3 TERM
-    urls=$(url 1)
-    fill 1000000 100
-    timed catch_up
-    record 'Seconds to catch up with a million keys' "$seconds"
-    record 'Bytes of memory per key of 14 bytes' "$(awk -v keys="$keys" \
-        '/^VmRSS/ { print $2 * 1024 / keys }' "/proc/$(pid server3)/status")"
-    check
-}
-
 # measure_export_and_import KEYS VALUE_BYTES LABEL
 measure_export_and_import() {
     start_estoraje "${size% *}"
@@ -298,6 +279,61 @@ case_export() {
         measure_export_and_import 100000 $KIB '1 KiB'
         measure_export_and_import 400 $MIB '1 MiB'
     done
+}
+
+# ---- Many keys. This case also runs only if CASES names it.
+
+has_all_keys() { [ "$(keys_of_node3)" = "$keys" ]; }
+is_repaired() { http "$1/_metrics" | grep -x 'estoraje_unconfirmed_records 0'; }
+memory_kib() { awk '/^VmRSS/ { print $2 }' "/proc/$(pid server1)/status"; }
+repeat() { for _ in $(seq "$ROUNDS"); do "$@"; done; }
+
+catch_up() {
+    start_nodes 3 3
+    wait_for has_all_keys
+}
+
+measure_start() {
+    for n in $(seq "$nodes"); do
+        finish "server$n" TERM
+    done
+    timed start_nodes 1 "$nodes"
+    record 'Seconds to start all nodes' "$seconds"
+    record 'Bytes of memory per key' $((($(memory_kib) - empty_kib) * KIB / keys))
+}
+
+estoraje_keys() {
+    start_estoraje "$1" second
+    empty_kib=$(memory_kib)
+    [ "$1" = 1 ] || finish server3 TERM
+    fill "$KEYS" 100
+    if [ "$1" = 3 ]; then
+        timed catch_up
+        record 'Seconds to catch up with all keys' "$seconds"
+    fi
+
+    sync_mode=always
+    repeat measure_start
+    await_servers 1 "$1" is_repaired
+    repeat measure 'Reads/s among many keys' read 60
+    repeat measure 'Listings/s of ten keys, one client' list 1
+    repeat measure 'Writes/s of new keys' insert 60
+    check
+}
+
+etcd_keys() {
+    start_etcd "$1"
+    fill "$KEYS" 100 etcd_
+    await_servers 25 $((24 + $1)) is_healthy
+    repeat measure_grpc 'Reads/s among many keys' read 60
+    repeat measure_grpc 'Listings/s of ten keys, one client' list 1
+    repeat measure 'Writes/s of new keys' etcd_insert 60
+}
+
+# Filling a store takes long, so we do that once, and repeat only the measurements.
+case_keys() {
+    [ "$round" = "$ROUNDS" ] || return 0
+    measure_stores keys
 }
 
 # ---- An emulation of separate machines, which also runs only if CASES names it.

@@ -25,17 +25,33 @@ local function path_of(key) return string.format("/bench-%08d", key) end
 local function value_of(key) return path_of(key) .. padding end
 local function get(key) return format("GET", path_of(key)) end
 local function put(key) return format("PUT", path_of(key), value_of(key)) end
+local function put_all(keys)
+    local pipeline = {}
+    for i, key in ipairs(keys) do pipeline[i] = put(key) end
+    return table.concat(pipeline), #keys
+end
+
+-- A random suffix makes a new key, which lies between two of the numbered ones.
+local function suffix() return string.format("%08d", math.random(99999999)) end
+local function insert(key) return format("PUT", path_of(key) .. suffix(), value_of(key)) end
 
 -- etcd wants base64, in which any four letters or digits stand for three bytes.
 local function base64_of_length(bytes)
     local ends = { [0] = "", "dg==", "dnY=" }
     return string.rep("dnZ2", math.floor(bytes / 3)) .. ends[bytes % 3]
 end
-local function etcd(op, key, rest)
-    return format("POST", "/v3/kv/" .. op, ('{"key":"%020d"%s}'):format(key, rest))
+local function etcd(op, json) return format("POST", "/v3/kv/" .. op, json) end
+local function etcd_pair(key, ending)
+    return ('{"key":"%020d%s","value":"%s"}'):format(key, ending or "", etcd_value)
 end
-local function etcd_get(key) return etcd("range", key, "") end
-local function etcd_put(key) return etcd("put", key, etcd_value) end
+local function etcd_get(key) return etcd("range", ('{"key":"%020d"}'):format(key)) end
+local function etcd_put(key) return etcd("put", etcd_pair(key)) end
+local function etcd_insert(key) return etcd("put", etcd_pair(key, suffix())) end
+local function etcd_put_all(keys)
+    local puts = {}
+    for i, key in ipairs(keys) do puts[i] = '{"request_put":' .. etcd_pair(key) .. "}" end
+    return etcd("txn", '{"success":[' .. table.concat(puts, ",") .. "]}"), 1
+end
 
 local function mix(read, write)
     return function(key) return math.random(2) == 1 and read(key) or write(key) end
@@ -56,27 +72,48 @@ local function scattered(make_request)
     end
 end
 
--- Send one request for each key, in pipelined batches, and then exit.
-local function once_each(make_request)
-    local BATCH = 16
-    local sent, answered = 0, 0
+-- Write each key once, in random order, and then exit. make_batch() returns the
+-- requests for a list of keys, and how many requests those are.
+local function once_each(make_batch, batch_size)
+    local unsent, unanswered = {}, 0
+    for key = 1, key_count do
+        local place = math.random(key)
+        unsent[key] = unsent[place]
+        unsent[place] = key
+    end
 
     -- wrk parses the first batch of its first thread, but does not send it.
-    if thread_index == 0 then sent = -BATCH end
+    local is_trial = thread_index == 0
 
     function request()
-        local batch = {}
-        for key = sent + 1, math.min(sent + BATCH, key_count) do
-            table.insert(batch, make_request(key))
+        if is_trial then
+            is_trial = false
+            return (make_batch({ unpack(unsent, 1, math.min(batch_size, #unsent)) }))
         end
-        sent = sent + BATCH
-        if sent - answered > 10000 then fail("connections have broken") end
-        return table.concat(batch)
+        if #unsent == 0 then return "" end
+
+        local keys = {}
+        for i = 1, math.min(batch_size, #unsent) do keys[i] = table.remove(unsent) end
+        local batch, count = make_batch(keys)
+        unanswered = unanswered + count
+        if unanswered > 10000 then fail("connections have broken") end
+        return batch
     end
     function response(status, _, body)
         if status >= 300 then fail("a write got " .. status .. " " .. body) end
-        answered = answered + 1
-        if answered == key_count then os.exit(0) end
+        unanswered = unanswered - 1
+        if unanswered == 0 and #unsent == 0 then os.exit(0) end
+    end
+end
+
+-- List the ten keys that differ from a random one only in their last digit.
+local function list()
+    function request()
+        local prefix = path_of(math.random(10, key_count - 10)):sub(2, -2)
+        return format("GET", "/?list&prefix=" .. prefix)
+    end
+    function response(_, _, body)
+        if #body ~= 10 * #path_of(1) then fail("a listing does not have ten keys") end
     end
 end
 
@@ -100,10 +137,13 @@ local MODES = {
     cold = { scattered, get, reads_values = true },
     write = { at_random, put },
     mixed = { at_random, mix(get, put) },
-    fill = { once_each, put },
+    insert = { at_random, insert },
+    list = { list },
+    fill = { once_each, put_all, 16 },
     check = { check },
     etcd_mixed = { at_random, mix(etcd_get, etcd_put) },
-    etcd_fill = { once_each, etcd_put },
+    etcd_insert = { at_random, etcd_insert },
+    etcd_fill = { once_each, etcd_put_all, 128 },
 }
 
 -- wrk measures a request when its response arrives, so it never notices one that
@@ -172,10 +212,10 @@ function init(args)
 
     mode_name, key_count = args[1], tonumber(args[2])
     padding = string.rep("v", args[3] - #path_of(1))
-    etcd_value = ',"value":"' .. base64_of_length(tonumber(args[3])) .. '"'
-    math.randomseed(os.time() + thread_index)
-    local send, make_request = unpack(MODES[mode_name])
-    send(make_request)
+    etcd_value = base64_of_length(tonumber(args[3]))
+    math.randomseed(100 * os.time() + thread_index)
+    local send, make_request, batch_size = unpack(MODES[mode_name])
+    send(make_request, batch_size)
 end
 
 function done(summary, latency)

@@ -125,7 +125,7 @@ start_nodes() {
     for n in $(seq "$1" "$2"); do
         # shellcheck disable=SC2086 # $variables and $flags are lists.
         launch "server$n" env $variables "$ESTORAJE" -name "node$n" \
-            -dataPath "$dir/server$n" -port $((PORT + n)) $flags
+            -dataPath "$dir/server$n" -port $((PORT + n)) -sync "$sync_mode" $flags
     done
     await_servers 1 "$2" is_settled
 }
@@ -133,11 +133,12 @@ start_nodes() {
 # start_estoraje NODES [SYNC [VARIABLES]]: A single node is standalone.
 start_estoraje() {
     stop_all
-    flags="-sync ${2:-always}"
+    sync_mode=${2:-always}
+    flags=
     variables=${3-}
     if [ "$1" -gt 1 ]; then
         start_etcd 1
-        flags="$flags -etcd $urls"
+        flags="-etcd $urls"
     fi
     start_nodes 1 "$1"
 }
@@ -158,7 +159,9 @@ run_wrk() {
 fill() {
     keys=$1
     value_bytes=$2
-    run_wrk "${3-}fill" $((value_bytes > 4096 ? 4 : 256)) "$TIMEOUT" 1
+    connections=$((value_bytes > 4096 ? 4 : 256))
+    [ "${3-}" != etcd_ ] || connections=8 # Each request has many keys.
+    run_wrk "${3-}fill" $connections "$TIMEOUT" 1
     sync --file-system "$dir"
 }
 
@@ -217,6 +220,12 @@ prepare_grpc() {
     write)
         method=Put least_bytes=0
         head -c "$value_bytes" /dev/urandom | print_field 2
+        ;;
+    list)
+        # A key comes with its revisions, and takes at least 25 bytes.
+        method=Range least_bytes=250
+        print_key 11 | print_field 2
+        printf '\100\001' # Field 8, keys_only, is true.
         ;;
     esac >>"$dir/message"
 

@@ -15,6 +15,7 @@ run make stop
 step "make bench, with a variable that etcd would obey"
 export ETCD_NAME=other
 run make -s bench ROUNDS=1 DURATION=1
+run make -s bench ROUNDS=1 DURATION=1 CASES=keys KEYS=1000
 run all_have_stopped
 
 step "The benchmark fails if etcd responds to gRPC with errors, which have status 200"
