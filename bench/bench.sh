@@ -258,6 +258,22 @@ case_cold() {
     record 'MB/s of a cold restart' "$(calculate "1024 * $MIB / 1e6 / $seconds")"
 }
 
+has_sockets() { [ "$(find "/proc/$(pid server1)/fd" -lname 'socket:*' | wc -l)" -gt "$1" ]; }
+
+case_idle() {
+    begin 'estoraje, 1 node'
+    echo 'function delay() return 3600 * 1000 end' >"$dir/idle.lua"
+    for idle in 0 1000 10000; do
+        start_estoraje 1
+        fill 5000 $KIB
+        [ $idle = 0 ] || launch idle prlimit --nofile=$((idle + 100)) \
+            wrk -t 1 -c $idle -d $TIMEOUT -s "$dir/idle.lua" "$urls"
+        wait_for has_sockets $idle
+        measure "Reads/s beside $idle idle connections" read 60
+        has_sockets $idle || fail "the node has closed idle connections"
+    done
+}
+
 # measure_export_and_import KEYS VALUE_BYTES LABEL
 measure_export_and_import() {
     start_estoraje "${size% *}"
