@@ -104,7 +104,7 @@ estoraje_requests() {
 
 etcd_requests() {
     start_etcd "$1"
-    fill 5000 $KIB etcd_
+    fill 1 $KIB etcd_
     measure_grpc 'Reads/s' read 60
     measure_grpc 'Writes/s' write 60
     measure_grpc 'Writes/s, one client' write 1
@@ -229,8 +229,7 @@ case_sustained() {
     check
 
     begin 'etcd, 3 members'
-    start_etcd 3
-    fill 20000 $KIB etcd_
+    start_filled_etcd 3 20000 $KIB
     measure_sustained etcd_mixed
 }
 
@@ -338,9 +337,7 @@ estoraje_keys() {
 }
 
 etcd_keys() {
-    start_etcd "$1"
-    fill "$KEYS" 100 etcd_
-    await_servers 25 $((24 + $1)) is_healthy
+    start_filled_etcd "$1" "$KEYS" 100
     repeat measure_grpc 'Reads/s among many keys' read 60
     repeat measure_grpc 'Listings/s of ten keys, one client' list 1
     repeat measure 'Writes/s of new keys' etcd_insert 60

@@ -54,11 +54,16 @@ wait_for() {
     fail "gave up waiting for: $*"
 }
 
-stop_all() {
+kill_all() {
     # shellcheck disable=SC2046 # Each process ID is a separate argument.
     kill -s KILL $(cat "$dir"/*.pid 2>/dev/null) 2>/dev/null || true
     wait
-    rm -rf "$dir"/*.pid "$dir"/server*
+    rm -f "$dir"/*.pid
+}
+
+stop_all() {
+    kill_all
+    rm -rf "$dir"/server*
 }
 
 # A second Ctrl-C must not interrupt this.
@@ -165,6 +170,19 @@ fill() {
     sync --file-system "$dir"
 }
 
+# start_filled_etcd MEMBERS KEYS VALUE_BYTES
+# Our large transactions leave etcd's reads much slower, until it is restarted.
+start_filled_etcd() {
+    start_etcd "$1"
+    fill "$2" "$3" etcd_
+    for n in $members; do
+        wait_for revision "$n" # This read waits until the member has all keys.
+    done
+    sleep 1 # etcd commits them to its database within 100 ms.
+    kill_all
+    start_etcd "$1"
+}
+
 # Compare every byte of the responses for a second.
 check() { run_wrk check 12 1 12; }
 
@@ -239,7 +257,7 @@ prepare_grpc() {
 # revision MEMBER: Each write raises etcd's revision by one.
 revision() {
     http --max-time 30 -d '{"key":"AA=="}' "$(url "$1")/v3/kv/range" |
-        grep -Po '"revision": *"\K\d+' || fail "a member of etcd does not respond"
+        grep -Po '"revision": *"\K\d+'
 }
 
 # measure_grpc ROW MODE CLIENTS
@@ -250,7 +268,7 @@ measure_grpc() {
     prepare_grpc "$2"
     targets=$members
     [ "$3" != 1 ] || targets=$leader
-    old_revision=$(revision "$leader")
+    old_revision=$(revision "$leader") || fail "the leader of etcd does not respond"
     for n in $targets; do
         launch "h2load$n" h2load -c 1 -m $(($3 / $(echo "$targets" | wc -w))) \
             -D "$DURATION" -d "$dir/request" -H 'content-type: application/grpc' \
@@ -266,7 +284,7 @@ measure_grpc() {
         [ "$bytes" -ge $((responses * least_bytes)) ] ||
             fail "etcd has sent only $bytes bytes in $responses responses"
         total=$((total + responses))
-        new_revision=$(revision "$n")
+        new_revision=$(revision "$n") || fail "a member of etcd does not respond"
     done
     stored=$((new_revision - old_revision))
     [ "$2" != write ] || [ $stored -ge $total ] ||
