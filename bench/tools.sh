@@ -278,7 +278,7 @@ measure_grpc() {
     total=0
     for n in $targets; do
         finish "h2load$n"
-        responses=$(grep -Po '[1-9]\d*(?= succeeded, 0 failed)' "$dir/h2load$n.out") ||
+        responses=$(grep -Po '\d+(?= succeeded, 0 failed)' "$dir/h2load$n.out") ||
             fail "h2load has failed: $(grep ^requests "$dir/h2load$n.out")"
         bytes=$(grep -Po '\d+(?=\) data)' "$dir/h2load$n.out")
         [ "$bytes" -ge $((responses * least_bytes)) ] ||
@@ -286,6 +286,7 @@ measure_grpc() {
         total=$((total + responses))
         new_revision=$(revision "$n") || fail "a member of etcd does not respond"
     done
+    [ $total -gt 0 ] || fail "no response came from etcd"
     stored=$((new_revision - old_revision))
     [ "$2" != write ] || [ $stored -ge $total ] ||
         fail "etcd has stored only $stored of $total writes"
