@@ -166,6 +166,10 @@ TEST_CASE(full_cluster_is_read_and_exported_despite_failed_writes) {
         assert_int_equal(occurrences(file, "kept-"), 2);
         assert_non_null(strstr(file, "end of the export: 2 keys"));
     }
+
+    /* A read that always asked a again before c had replied would never end. */
+    node_fault(c, "starved", true);
+    expect_read(b, "/expired", "kept-2");
 }
 
 /* The old nodes are full, so the move can end only if it sends them no value.

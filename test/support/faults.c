@@ -17,6 +17,7 @@
  *     hidden-damage    a file's byte at 5 MiB changes when it leaves the cache
  *     no-space         a write fails with ENOSPC, although the disk has space
  *     over-quota       a write fails with EDQUOT
+ *     starved          each poll() returns 300 ms late
  *     wrong-clock      the time of day is two minutes ahead
  *     stopped-clock    the monotonic clock stands still, so nothing times out
  *                      without pass_time(); switch this on only before the
@@ -41,6 +42,7 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <limits.h>
+#include <poll.h>
 #include <pthread.h>
 #include <signal.h>
 #include <stdatomic.h>
@@ -56,6 +58,7 @@
 #define BYTES_PER_US  20
 #define DAMAGE_OFFSET (5 << 20)
 #define SHORT_BYTES   10
+#define STARVED_US    300000
 #define WRONG_SECONDS 120
 
 /* Call the function of libc that `name` replaces. */
@@ -235,4 +238,14 @@ int clock_gettime(clockid_t id, struct timespec *now) {
     if (id == CLOCK_MONOTONIC)
         now->tv_sec += (time_t)(slowly_read_bytes >> 20);
     return 0;
+}
+
+/* ---- The processor */
+
+int poll(struct pollfd *fds, nfds_t count, int timeout_ms) {
+    int result = REAL(poll)(fds, count, timeout_ms);
+
+    if (result > 0 && is_on("starved"))
+        usleep(STARVED_US);
+    return result;
 }
