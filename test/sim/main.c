@@ -35,6 +35,7 @@ static void choose_settings(bool is_calm) {
     tuning.walk_interval = (uint64_t)PICK(300 * MS, SECOND, 5 * SECOND);
     tuning.garbage_bytes = (uint64_t)PICK(0, 500, 5000);
     tuning.slice_bytes = (uint64_t)PICK(1, 200, 5000);
+    tuning.page_bytes = (uint64_t)PICK(1, 60, 100, 5000);
     tuning.places_at_random = one_in(4);
 
     int max_skew = (int)PICK(0, 1, 25);
