@@ -83,6 +83,7 @@
 #define HTTP           " HTTP/1.1\r\n"
 #define GET(path)      CLIENT "GET /" path HTTP "\r\n"
 #define PUT            CLIENT "PUT /x" HTTP "Content-Length: 1\r\n\r\n1"
+#define KEYS(lines)    REPLY MESSAGE("KEYS " OP_ID " 0 0 0 0 0 0 0 0 \n" lines)
 #define FIRST_LINE     "estoraje export 1\n"
 #define RANGE(kvs) \
     "HTTP/1.0 200 OK\r\n\r\n{\"responses\":[{\"response_range\":{" kvs "}}]}"
@@ -96,17 +97,19 @@ static const struct target {
     const char *first_input, *expected;
 } targets[] = {
     {"http", false, false, CLIENT WAIT FULL,
-     CLIENT "POST /a%20b?c" HTTP "TTL: 5\r\nContent-Type: a/b\r\n"
+     CLIENT "POST /a%20b?1" HTTP "TTL: 5\r\nContent-Type: a/b\r\n"
             "Expect: 100-continue\r\nTransfer-Encoding: chunked\r\n\r\n"
      CLIENT "2;x\r\nfo\r\n3\r\nund\r\n0\r\nA: " LONG "\r\n\r\n"
      PUT GET("?list&sizes&prefix=a+") GET("_metrics") GET("_nodes/x")
-     GET("_export?prefix=a")
+     GET("?list&after=a%20&limit=1") GET("_export?prefix=a")
      CLIENT "PUT /_import" HTTP "Content-Length: 58\r\n\r\n"
             FIRST_LINE LAST_LINE
      CLIENT "HEAD http://a/x" HTTP "If-None-Match: W/\"1\", *\r\n\r\n"
      CLIENT "DELETE /x HTTP/1.0\r\nConnection: keep-alive\r\n\r\n"
      CLIENT "GET /a%20b" HTTP "Range: bytes=-9\r\nIf-Range: x\r\n\r\n"
-     CLIENT "GET /a%20b" HTTP "Range: bytes=1-3\r\n\r\n" WAIT,
+     CLIENT "GET /a%20b" HTTP "Range: bytes=1-3\r\n\r\n"
+     CLIENT "DELETE /a%20b?recurse" HTTP "\r\n" WAIT
+     CLIENT "PUT //_import" HTTP "Content-Length: 0\r\n\r\n" WAIT,
      "\r\n\r\noun"},
 
     {"import", false, false, IMPORT FULL,
@@ -117,14 +120,14 @@ static const struct target {
             RECORD(VERSION(2) " 00000001 deleted \n\n")
             RECORD(VERSION(4) " 00000000 _healthy " LONG "\n1\n")
             LAST_LINE,
-     "imported 3 keys\n"},
+     "imported 3 keys, and skipped 1 "},
 
     {"peer", true, false, CLIENT REQUEST REPLY WAIT FULL,
      REQUEST MESSAGE("STORE 1 " NOW " 1 0 0 0 40 0 0 y\n"
                      RECORD("5-1 1 y \n\n"))
              MESSAGE("QUERY 2 " NOW " 1 0 0 0 0 0 0 y\n")
              MESSAGE("FETCH 3 " NOW " 0 0 0 0 9 0 0 y\n")
-             MESSAGE("LIST 4 " NOW " 0 0 0 0 0 100000000 0 \n")
+             MESSAGE("LIST 4 " NOW " 0 0 0 0 0 3 0 y\n" "x\n")
              MESSAGE("PING 0 0 0 0 0 0 0 0 0 \n")
      GET("x")
      REPLY MESSAGE("HAVE " OP_ID " 0 0 0 7 1 40 0 0 x\n")
@@ -136,13 +139,9 @@ static const struct target {
      CLIENT "HEAD /x" HTTP "\r\n"
      REPLY MESSAGE("HAVE " OP_ID " 0 0 0 8 1 203e4 0 0 x\n")
      REPLY MESSAGE("PONG 0 " NOW " 0 0 0 0 0 0 40 \n" "0 203e4 ")
-     GET("_nodes/x") GET("?list&sizes")
-     REPLY MESSAGE("KEYS " OP_ID " 0 0 0 0 0 0 100000000 0 \n")
-     REPLY MESSAGE("KEYS " OP_ID " 0 0 0 0 0 0 200000000 0 \n"
-                   "x 8-1 0 203a0\nz 1-1 1\n")
-     GET("_export?prefix=x")
-     REPLY MESSAGE("KEYS " OP_ID " 0 0 0 0 0 0 100000000 0 \n")
-     REPLY MESSAGE("KEYS " OP_ID " 0 0 0 0 0 0 200000000 0 \n" "x 9-1 0 5\n")
+     GET("_nodes/x") GET("?list&sizes&after=a&limit=2")
+     KEYS("w 1-1 0 1\nw more\n") KEYS("x 8-1 0 203a0\nz 1-1 1\n")
+     GET("_export?prefix=x") KEYS("") KEYS("x 9-1 0 5\n")
      REPLY MESSAGE("HAVE " OP_ID " 0 0 0 8 1 203e4 0 0 x\n")
      REPLY MESSAGE("HAVE " OP_ID " 0 0 0 8 1 203e4 0 0 x\n")
      PUT WAIT,
@@ -798,7 +797,10 @@ static void check_success(const char *response, const struct text *keys) {
     }
     assert(strcmp(import_file.data + offset, tally_line(tally)) == 0);
     assert(offset + strlen(tally_line(tally)) == import_file.len);
-    sprintf(line, "\r\n\r\nimported %u keys\n", written_count);
+    int len = sprintf(line, "\r\n\r\nimported %u keys\n", written_count);
+    if (written_count < tally.count)
+        sprintf(line + len - 1, ", and skipped %u that had expired\n",
+                tally.count - written_count);
     assert(strstr(response, line) != NULL);
 }
 
