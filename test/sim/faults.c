@@ -153,6 +153,26 @@ static void fill_disk(struct fault f) {
     f.m->disk.room = (size_t)PICK(0, 300, 10 << 20, 50 << 20);
 }
 
+/* Fill the disks of all other nodes, and overwrite a value before those nodes
+ * notice. The new value may then lie on one replica, and expire there. */
+static void fill_others(struct fault f) {
+    struct operation put = {.key = TTL_KEY, PUT, .value_len = VALUE_MAX};
+    int64_t until = MIN(now + 4 * SECOND, settings.faults_until);
+
+    client_request(f.m, put, NULL, SECOND);
+    FOR_EACH_MACHINE(m) {
+        m->disk.full_until = m != f.m ? until : 0;
+        m->disk.room = 0;
+    }
+    put.ttl = 1;
+
+    /* If the padding of the logs has taken the value, the fault ends now. */
+    if (client_request(f.m, put, NULL, SECOND)->status == 504)
+        sleep_for(MAX(until - now, 0));
+    FOR_EACH_MACHINE(m)
+        m->disk.full_until = 0;
+}
+
 /* Most runs lose only one disk, because a second loss may need accept-loss. */
 static bool may_lose_data(void) {
     return loss_count == 0 || is_calm() || one_in(12);
@@ -295,6 +315,7 @@ static const struct kind {
     KIND(remove_node, false),   KIND(detour, true),
     KIND(fail_to_mount, false), KIND(copy_config, false),
     KIND(flip_bits, false),     KIND(fail_syncs, false),
+    KIND(fill_others, true),
 };
 
 static struct fiber *injector; /* Set while it waits for the next fault. */
@@ -350,6 +371,7 @@ static const char *const mixes[] = {
     "cut_all_power hang_disk delay",
     "reset delay cut_one_way freeze",
     "fail_syncs cut_power",
+    "fill_others",
 };
 
 /* Inject faults until their time is over. Then end those that have no end. */
