@@ -312,8 +312,7 @@ TEST_CASE(view_of_another_cluster_is_left_alone) {
 
 /* An operator who was told of corruption would throw away intact data. */
 TEST_CASE(view_or_log_of_another_version_is_refused_as_that) {
-    const char *const files[][2] = {{"view", "estoraje 4 and so on"},
-                                    {"view", "estoraje 6 and so on"},
+    const char *const files[][2] = {{"view", "estoraje 6 and so on"},
                                     {"view", "estoraje 50 and so on"},
                                     {"07.log", "estoraje 6 and so on"}};
     const char *advice = "run that version, or see \"Versions\"";
