@@ -11,7 +11,6 @@ sed -i "s/bind :8000/bind $balancer/" .ops/haproxy.cfg
 
 status() { curl --no-progress-meter -o /dev/null -w '%{http_code}\n' "$@"; }
 signal() { kill "-$1" "$(cat "/run/$2/var/estoraje.pid")"; }
-has_lines() { prints "$1" grep -c . "$2"; }
 
 # A node that is back gets requests only once HAProxy has noticed that.
 balancer_has_all_nodes() {
@@ -79,11 +78,16 @@ for answer in '/run/cut imported 3 keys, but .* cut off' '/run/huge imported 0 k
     run sh -c "cat /run/answer && grep '^${answer#* }' /run/answer && grep -x 400 /run/answer"
 done
 
-# Three listings go to three nodes, so one of them waits for b.
+# Begin a listing, and succeed if it has printed nothing after a second. Only
+# requests that do not overlap are sure to take the nodes in turn.
+listing_waits() {
+    curl -sS "$balancer/?list&prefix=key" >/run/listed 2>&1 &
+    sleep 1 && test ! -s /run/listed
+}
+
 step "A frozen node gets few writes, and a listing waits for it"
 signal STOP b
-for _ in a b c; do curl -s "$balancer/?list&prefix=key" >>/run/listed & done
-eventually has_lines 400 /run/listed
+eventually listing_waits
 status -Z --parallel-immediate --parallel-max 8 -d x "$balancer/frozen[1-200]" >/run/statuses
 run test "$(grep -c 200 /run/statuses)" -ge 194
 
@@ -93,9 +97,9 @@ printf 'GET /key1 HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\nmalformed\r\n' >
 run sh -c "curl -s telnet://$balancer </run/request | grep 'HTTP/1.1 400'"
 status -Z --parallel-immediate -H 'Content-Length: 9' -d x "$balancer/stalled[1-12]" >/run/statuses
 run prints 12 grep -c 504 /run/statuses
-run has_lines 400 /run/listed
+run test ! -s /run/listed
 signal KILL b
-eventually has_lines 600 /run/listed
+eventually prints 200 grep -c ^key /run/listed
 run curl -fsS --fail-early -d x "$balancer/after[1-200]"
 run sh -c '! grep "node[13] is DOWN" /run/d/var/haproxy.log'
 eventually is_healthy 'a b c'
@@ -148,7 +152,7 @@ on d "$(code 'openssl req')"
 eventually curl -k https://$balancer
 cp /run/d/etc/haproxy/estoraje.crt .
 run sh -c 'openssl x509 -in estoraje.crt -noout -text >/run/certificate'
-run prints CA:FALSE grep -o 'CA:[A-Z]*' /run/certificate
+run prints CA:FALSE grep -oE 'CA:(TRUE|FALSE)' /run/certificate
 passwords=$(awk '$1 == "user" { print $2 "=" $4 }' /run/users)
 run prints "$(code 'try()' | sed -n 's/.*# //p')" sh -c "$passwords; $(code 'try()')"
 
