@@ -412,15 +412,29 @@ TEST_CASE(failed_read_is_not_taken_for_a_torn_write) {
     expect_read(node, "/key", "acknowledged");
 }
 
+/* Some kernels do this on ext4, after the record's first sync has failed. */
+TEST_CASE(record_that_is_rewritten_in_vain_is_cut_off) {
+    struct node *node = node_run_without_timeouts("");
+
+    put(node, "/key", "old-value");
+    put(node, "/key", repeated('v', 6 * MIB));
+    node_kill(node);
+    node_fault(node, "hidden-damage", true);
+    node_start(node);
+    assert_int_equal(node_logged(node, "unfinished write"), 1);
+    expect_read(node, "/key", "old-value");
+}
+
 /* mkfs must really write the journal. If a write to that failed, ext4 would
  * become read-only. */
 #define MKFS_EXT4                                      \
     "UNIX_IO_NOZEROOUT=1 mkfs.ext4 -b 4096 -N 256 -E " \
     "nodiscard,lazy_itable_init=0"
 
-/* These are commands for the disk of thin_disk_create(). */
+/* These are commands for the disk of thin_disk_create(). Without fstrim, the
+ * pool would keep freed blocks, and a write that reused one might not fail. */
 #define FILL_POOL "'sync -f disk; ! cat /dev/zero >pool/filler' 2>cat.log"
-#define REMOUNT   "'umount disk && mount -o loop pool/image disk'"
+#define REMOUNT   "'umount disk && mount -o loop pool/image disk && fstrim disk'"
 
 /* Give a node a file system in a sparse image on a tmpfs, the "pool". While the
  * pool is full, writes to new blocks fail, as on thin-provisioned storage. The

@@ -160,7 +160,8 @@ static void trace_add(const char *event) {
 
 /* A program that asks for 64-bit offsets calls these three by these names. */
 int posix_fadvise64(int fd, off64_t offset, off64_t len, int advice) {
-    bool has_damage = offset <= DAMAGE_OFFSET && DAMAGE_OFFSET < offset + len;
+    off64_t end = len == 0 ? LLONG_MAX : offset + len;
+    bool has_damage = offset <= DAMAGE_OFFSET && DAMAGE_OFFSET < end;
 
     if (advice == POSIX_FADV_DONTNEED && has_damage && is_on("hidden-damage"))
         REAL(pwrite64)(fd, "?", 1, DAMAGE_OFFSET);
