@@ -63,6 +63,37 @@ TEST_CASE(hanging_disk_holds_up_neither_repair_nor_a_move) {
     load_finish();
 }
 
+static uint64_t partition_of(const char *path) {
+    return ring_hash(0, path + 1, strlen(path + 1)) % PARTITIONS;
+}
+
+/* One partition gets ascending keys faster than their repairs can wait for c's
+ * syncs. A walk in the order of the keys would never get past that partition. */
+TEST_CASE(repair_finishes_beside_ascending_keys_and_a_slow_disk) {
+    enum { MISSED = 100, PACE_MS = 400, HEAD_START = 6, WRITES_MAX = 200 };
+    char *value = repeated('v', MIB), *key;
+
+    cluster_start("abcd");
+    uint64_t busy_partition = partition_of(key_placed("abc", "d"));
+    node_kill(d);
+    for (int i = 0; i < MISSED; i++)
+        put(a, key_placed("d", ""), "missed");
+    node_fault(c, "slow-sync", true);
+    for (int writes = 0, number = 0;; writes++) {
+        do
+            key = text("/ascending/%06d", number++);
+        while (partition_of(key) != busy_partition);
+        put(a, key, value);
+        if (writes == HEAD_START)
+            node_start(d);
+        if (writes > HEAD_START && node_metric(d, "keys") == MISSED)
+            break;
+        EXPECT(writes < WRITES_MAX, "d does not catch up");
+        sleep_ms(PACE_MS);
+    }
+    node_fault(c, "slow-sync", false);
+}
+
 /* A node that took a short read for the end of a file would exit. */
 TEST_CASE(short_reads_are_not_taken_for_corruption) {
     cluster_start("abc");
