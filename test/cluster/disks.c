@@ -68,7 +68,7 @@ static uint64_t partition_of(const char *path) {
 }
 
 /* One partition gets ascending keys faster than their repairs can wait for c's
- * syncs. A walk in the order of the keys would never get past that partition. */
+ * syncs. A walk in the order of the keys would never leave that partition. */
 TEST_CASE(repair_finishes_beside_ascending_keys_and_a_slow_disk) {
     enum { MISSED = 100, PACE_MS = 400, HEAD_START = 6, WRITES_MAX = 200 };
     char *value = repeated('v', MIB), *key;

@@ -432,7 +432,7 @@ TEST_CASE(record_that_is_rewritten_in_vain_is_cut_off) {
     "nodiscard,lazy_itable_init=0"
 
 /* These are commands for the disk of thin_disk_create(). Without fstrim, the
- * pool would keep freed blocks, and a write that reused one might not fail. */
+ * pool would keep freed blocks, and a write to one might not fail. */
 #define FILL_POOL "'sync -f disk; ! cat /dev/zero >pool/filler' 2>cat.log"
 #define REMOUNT   "'umount disk && mount -o loop pool/image disk && fstrim disk'"
 
