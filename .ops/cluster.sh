@@ -276,6 +276,7 @@ start_members() {
 # Waiting does not bring two lost replicas back. But if the user has accepted the
 # loss, the nodes need a moment to act on that.
 check_loss() {
+    [ $# -ge 2 ] || return 0 # A cluster that has just been founded is not ready.
     await is_ready_or_has_loss "$1"
     wait_until 5 has_no_loss "$1" || give_up "$1 says: $(curl "$(url "$1")/_ready")
 The data directories are in data/. Afterwards, run \`make start\` again."
@@ -301,6 +302,7 @@ start() {
         --listen-client-urls "$(url etcd)" --advertise-client-urls "$(url etcd)"
     await is_ready etcd
     start_members
+    check_loss $(staying_members)
 
     # A removal that is under way must end before we count the members.
     wait_until 60 nobody_is_leaving ||
@@ -311,11 +313,13 @@ start() {
     # over its keys, and it can join again only with an empty directory.
     for node in $(newcomers); do
         terminate "$node"
-        ! has_view "$node" || rm -r "data/$node"
+        if has_view "$node"; then
+            echo "$node has been removed earlier, so it starts with an empty directory."
+            rm -r "data/$node"
+        fi
         launch_node "$node"
         nodes="$nodes $node"
     done
-    check_loss $nodes
     await is_ready $nodes
     await is_settled $nodes
     welcome $(members)
@@ -348,7 +352,8 @@ print_table() {
                 field["reachable"], field["bytes"], field["missing_bytes"]
         }
         END {
-            if (field["moving"] == "yes") print "Data is moving between the nodes."
+            if (field["moving"] == "yes")
+                print "A join, a removal or a refill has not ended yet."
             if (field["etcd"] == "no") print "etcd is not usable. See data/node*.log."
         }'
 }
@@ -359,6 +364,7 @@ status() {
         is_running "$node" || continue
         json=$(curl --fail "$(url "$node")/_cluster_status") || continue
         echo "$json" | print_table
+        curl "$(url "$node")/_ready" | sed '/^ok$/d'
         return
     done
     fail "No node responds. Run \`make start\` to start the cluster."

@@ -55,6 +55,8 @@ eventually sh -c 'make status | grep -E "^node3 +127.0.0.1:8002 +Ready +no +[0-9
 
 step "The ring page$(command -v chromium >/dev/null || echo ' is skipped without chromium')"
 eventually page_shows '>32 partitions lack a replica'
+kill -9 "$(cat data/node2.pid)"
+eventually sh -c 'make status | grep "no quorum"'
 run make start
 eventually page_shows '>All 32 partitions'
 eventually page_shows '<td>[1-9][0-9.]*&nbsp;KiB'
@@ -72,10 +74,13 @@ eventually sh -c '! curl localhost:8002/_health'
 run make start
 run grep -x hello data/node3/01.log
 
+# node4 stands for a removed node, whose logs could be the last copy of a key.
 step "make start soon names the cure when two directories have been deleted"
 run make stop
 rm -r data/node2 data/node3
-run sh -c 'timeout 20 make start 2>&1 | grep accept-loss'
+mkdir -p data/node4 && cp data/node1/view data/node4 && touch data/node4/kept
+run sh -c 'timeout 20 make start NODES=4 2>&1 | grep accept-loss'
+run test -e data/node4/kept
 touch data/node2/accept-loss
 run make start
 run prints hello curl -s localhost:8002/greeting
