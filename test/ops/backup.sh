@@ -140,7 +140,7 @@ on e "$(code '-T $backup 10.0.0.1')"
 run has_keys b good
 run prints '' curl -s 10.0.0.2:8000/later
 
-step "Salvaging one log in a directory of its own, which leaves no node running"
+step "Salvaging one log in a directory of its own"
 log=/run/stopped.log
 cp /run/a/old-*/07.log $log
 keys=$(grep -ao 'key[0-9]*' $log | sort -u)
@@ -150,6 +150,13 @@ sed "s/ $(echo "$keys" | head -n 1) / damage /" $log >$logs/07.log
 on e "$(code 'touch $logs')"
 on e "($(code '-dataPath $logs')) >/run/copied"
 run grep -x "imported $intact keys" /run/copied
+
+step "A backup that breaks off at a lost partition names the cure"
+on b 'systemctl stop estoraje && rm /var/lib/private/estoraje/07.log && systemctl start estoraje'
+eventually sh -c 'curl 10.0.0.1:8000/_ready | grep accept-loss'
+backup_fails 'broken off.*accept-loss' "$back_up"
+
+step "No recipe has left a node running"
 on 'a b' 'systemctl stop estoraje && systemctl stop etcd'
 run all_have_stopped
 
