@@ -434,7 +434,9 @@ TEST_CASE(record_that_is_rewritten_in_vain_is_cut_off) {
 /* These are commands for the disk of thin_disk_create(). Without fstrim, the
  * pool would keep freed blocks, and a write to one might not fail. */
 #define FILL_POOL "'sync -f disk; ! cat /dev/zero >pool/filler' 2>cat.log"
-#define REMOUNT   "'umount disk && mount -o loop pool/image disk && fstrim disk'"
+#define REMOUNT                                        \
+    "'umount disk && mount -o loop pool/image disk &&" \
+    " fstrim disk'"
 
 /* Give a node a file system in a sparse image on a tmpfs, the "pool". While the
  * pool is full, writes to new blocks fail, as on thin-provisioned storage. The
