@@ -276,7 +276,8 @@ start_members() {
 # Waiting does not bring two lost replicas back. But if the user has accepted the
 # loss, the nodes need a moment to act on that.
 check_loss() {
-    [ $# -ge 2 ] || return 0 # A cluster that has just been founded is not ready.
+    # With fewer than two members, a cluster never becomes ready.
+    [ $# -ge 2 ] || return 0
     await is_ready_or_has_loss "$1"
     wait_until 5 has_no_loss "$1" || give_up "$1 says: $(curl "$(url "$1")/_ready")
 The data directories are in data/. Afterwards, run \`make start\` again."

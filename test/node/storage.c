@@ -412,7 +412,8 @@ TEST_CASE(failed_read_is_not_taken_for_a_torn_write) {
     expect_read(node, "/key", "acknowledged");
 }
 
-/* Some kernels do this on ext4, after the record's first sync has failed. */
+/* After a failed sync on ext4, a record can be intact in the cache but not on
+ * the disk, even when recovery has rewritten it. The fault imitates that. */
 TEST_CASE(record_that_is_rewritten_in_vain_is_cut_off) {
     struct node *node = node_run_without_timeouts("");
 
