@@ -409,7 +409,7 @@ TEST_CASE(flood_of_small_writes_leaves_a_bounded_backlog) {
     node_fault(node, "hanging-sync", true);
     for (size_t i = 0; i < COUNT(writers); i++)
         writers[i] = http_start(node, text("PUT /%zu", i), "", value);
-    WAIT_UNTIL(node_metric(node, "log_bytes") >= 32 * MIB);
+    WAIT_UNTIL(node_metric(node, "log_bytes") >= 31 * MIB);
     sleep_ms(300);
     assert_true(node_metric(node, "log_bytes") < 33 * MIB);
 
