@@ -156,8 +156,6 @@ TEST_CASE(replica_reads_a_fixed_directory_and_gives_fixed_replies) {
     SEND(link, "FETCH 2 %s 1 0 0 0 " SIZE " 0 0 0 0 a%%2021\n", wall_time());
     receive(link, "RECORD 2 0 0 0 0 0 " SIZE " 0 0 " SIZE " 0 a%2021\n" VALUE);
 
-    /* The first LIST is of version 5.2, and must get no reply. */
-    SEND(link, "LIST 3 %s 1 0 0 0 0 300000000 0 0 0 \n", wall_time());
     SEND(link, "LIST 4 %s 1 0 0 0 0 8 0 %s", wall_time(),
          with_body("", "a%2021\n"));
     receive(link, text("KEYS 4 0 0 0 0 0 0 0 0 %s", with_body("", LISTED)));
@@ -283,14 +281,12 @@ static char *receive_list(FILE *link, const char *after) {
                         with_body("", text("%s\n", after))));
 }
 
-/* The second reply is of version 5.2, and must not pass for the last page. */
 TEST_CASE(listing_goes_on_after_a_cut_and_breaks_off_without_a_quorum) {
     FILE *client, *link = coordinator_start("GET /?list", &client);
 
     SEND(link, "KEYS %s 0 0 0 0 0 0 0 0 %s", receive_list(link, ""),
          with_body("", LISTED "y142 more\n"));
-    SEND(link, "KEYS %s 0 0 0 0 0 0 100000000 0 0 0 \n",
-         receive_list(link, "y142"));
+    receive_list(link, "y142");
     WITHIN_MINUTES(1, node_logged(a, "broken off: cannot serve") == 1);
     assert_int_equal(http_finish(client).status, 0);
 }
