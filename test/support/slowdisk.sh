@@ -3,12 +3,14 @@
 #
 # Usage: test/support/slowdisk.sh DIRECTORY MEGABYTES
 #
-#   DISK_RATE      the MB/s of reads and writes together; the default is 60
-#   DISK_FLUSH_MS  the time that a flush takes; the default is 2
+#   DISK_LATENCY_MS  the time that each read or write takes; the default is 1
+#   DISK_OPERATIONS  the reads and writes per second; the default is 16000
+#   DISK_RATE        the MB/s of reads and writes together; the default is 60
+#   DISK_IMAGES      the directory for the image; by default, DIRECTORY's parent
 #
 # `umount DIRECTORY` removes the disk with all that belongs to it: the loop
-# device, the process of slowdisk.c, and the image, which is a sparse file
-# beside DIRECTORY that has no name any more.
+# device, the process of slowdisk.c, and the image, which is a sparse file that
+# has no name any more.
 #
 # The script needs root, FUSE and loop devices. If it cannot create the disk, it
 # prints the reason in one line and exits with status 1.
@@ -39,12 +41,20 @@ unlink_image() {
 must env MAKEFLAGS= make -s -C "$project" build/slowdisk
 must mkdir -p "$1"
 
-image=$(mktemp "$(realpath "$1").XXXXXX")
+image=$(mktemp "${DISK_IMAGES:-$(dirname "$1")}/slowdisk.XXXXXX")
 trap unlink_image EXIT
 trap 'exit 1' HUP INT TERM
 must truncate --size "$2MB" "$image"
 must mkfs.ext4 -q -m 0 -b 4096 "$image"
-must "$project/build/slowdisk" "$image" "${DISK_RATE:-60}" "${DISK_FLUSH_MS:-2}"
+must "$project/build/slowdisk" "$image" "${DISK_LATENCY_MS:-1}" \
+    "${DISK_OPERATIONS:-16000}" "${DISK_RATE:-60}"
 
 # Without noinit_itable, ext4 would write its inode tables in the background.
 must mount -t ext4 -o loop,noinit_itable "$image" "$1"
+
+# Without direct I/O, the loop device would pass on one request at a time, and
+# the kernel would answer reads from its cache of the image.
+if ! losetup --direct-io=on "$(findmnt -n -o SOURCE --mountpoint "$1")" 2>/dev/null; then
+    umount "$1"
+    fail 'the loop device does not support direct I/O'
+fi
