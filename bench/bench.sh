@@ -10,7 +10,6 @@
 #   ROUNDS    how often each figure is measured; 3
 #   DURATION  the seconds per run; 4. The sustained run takes 8 times as long
 #   KEYS      how many keys the case "keys" stores; 1000000
-#   SLOWER    how many times slower the case "scaling" makes each node; 30
 #   PORT      the servers use the 30 ports after this one; 21000
 #   DIR       where the servers keep their data. The default is build/, because
 #             /tmp may be in memory, where a sync is free.
@@ -19,7 +18,7 @@ export LC_ALL=C
 cd "$(dirname "$0")/.."
 
 : "${CASES:=requests large pause sustained}" "${ESTORAJE:=./estoraje}" "${ROUNDS:=3}"
-: "${DURATION:=4}" "${SLOWER:=30}" "${PORT:=21000}" "${DIR:=build}"
+: "${DURATION:=4}" "${PORT:=21000}" "${DIR:=build}"
 : "${STORES:=estoraje etcd}" "${KEYS:=1000000}"
 TIMEOUT=600 # We give up on a step after so many seconds.
 KIB=1024
@@ -347,59 +346,6 @@ etcd_keys() {
 case_keys() {
     [ "$round" = "$ROUNDS" ] || return 0
     measure_stores keys
-}
-
-# ---- An emulation of separate machines, which also runs only if CASES names it.
-
-start_slowed() { start_estoraje "$1" second "LD_PRELOAD=build/dilate.so SLOWER=$SLOWER"; }
-
-# measure_slowed MODE
-# Nodes that wait for a core do not behave like separate machines, so we fail
-# instead of reporting such a run.
-measure_slowed() {
-    busy_before=$(machine_ticks)
-    timed measure "Slowed $1s/s" "$1" $((64 * nodes)) "$DURATION" "$nodes"
-    busy_seconds=$(calculate "($(machine_ticks) - $busy_before) / $(getconf CLK_TCK)")
-    busy_percent=$(calculate "100 * $busy_seconds / $seconds / $(nproc)")
-    [ "${busy_percent%.*}" -lt 80 ] || fail "the cores were ${busy_percent%.*}% busy, \
-so the emulation is invalid; stop other programs, or raise SLOWER from $SLOWER"
-    record 'Cores busy, in %' "$busy_percent"
-}
-
-# A single node can have a core to itself even at full speed. So an ordinary run
-# shows what the emulation should predict for that node.
-check_emulation() {
-    begin '1 node'
-    start_estoraje 1 second
-    fill 1000 $KIB
-    for mode in read write; do
-        measure "Ordinary ${mode}s/s" $mode 64 "$DURATION" 1
-    done
-    start_slowed 1
-    fill 1000 $KIB
-    for mode in read write; do
-        measure_slowed $mode
-        ordinary=$(recorded "Ordinary ${mode}s/s" '1 node')
-        ratio=$(calculate "$(figure rate) * $SLOWER / $ordinary")
-        record "Slowed ${mode}s × $SLOWER ÷ ordinary ${mode}s" "$ratio"
-        awk "BEGIN { exit !($ratio > 0.5 && $ratio < 2) }" ||
-            fail "the emulation predicts $ratio times the real rate, so it is invalid"
-    done
-}
-
-case_scaling() {
-    MAKEFLAGS='' make -s build/dilate.so
-    check_emulation
-    for size in 3 6 12; do
-        begin "$size nodes"
-        start_slowed $size
-        fill 1000 $KIB
-        for mode in read write; do
-            measure_slowed $mode
-            record "Gain in ${mode}s over 3 nodes" \
-                "$(calculate "$(figure rate) / $(recorded "Slowed ${mode}s/s" '3 nodes')")"
-        done
-    done
 }
 
 # ---- Check the settings, and run the rounds.

@@ -128,19 +128,18 @@ is_settled() {
 start_nodes() {
     nodes=$2
     for n in $(seq "$1" "$2"); do
-        # shellcheck disable=SC2086 # $variables and $flags are lists.
-        launch "server$n" env $variables "$ESTORAJE" -name "node$n" \
+        # shellcheck disable=SC2086 # $flags is a list.
+        launch "server$n" "$ESTORAJE" -name "node$n" \
             -dataPath "$dir/server$n" -port $((PORT + n)) -sync "$sync_mode" $flags
     done
     await_servers 1 "$2" is_settled
 }
 
-# start_estoraje NODES [SYNC [VARIABLES]]: A single node is standalone.
+# start_estoraje NODES [SYNC]: A single node is standalone.
 start_estoraje() {
     stop_all
     sync_mode=${2:-always}
     flags=
-    variables=${3-}
     if [ "$1" -gt 1 ]; then
         start_etcd 1
         flags="-etcd $urls"
@@ -188,10 +187,6 @@ check() { run_wrk check 12 1 12; }
 
 # figure NAME: Print a result of the latest run of wrk. See load.lua.
 figure() { sed -n "s/^$1: //p" "$dir/wrk.out"; }
-
-# Print the time for which the machine's cores have been neither idle nor waiting
-# for a disk.
-machine_ticks() { awk '/^cpu / { print $2 + $3 + $4 + $7 + $8 + $9 }' /proc/stat; }
 
 # measure ROW MODE CONNECTIONS [SECONDS [THREADS]]: Run wrk once, and record the rate.
 # A thread of wrk talks to only one server, and all threads have equally many
