@@ -274,10 +274,8 @@ void batch_await(const struct node *node, struct batch batch) {
 
 /* ---- Load */
 
-#define KEYS       64
-#define WRITES_MAX 1000 /* No test writes a key so often. */
-#define PROGRESS   16   /* The number of writes in load_progress(). */
-#define PACE_MS    5
+#define PROGRESS 16 /* The number of writes in load_progress(). */
+#define PACE_MS  5
 
 /* The contract allows pauses of 0.5 s and 1 s, and ends a request after 5 s.
  * The tests share two cores and one disk, so each request gets this much more.
@@ -285,10 +283,8 @@ void batch_await(const struct node *node, struct batch batch) {
 #define BUSY_MACHINE_MS 900
 
 static const int64_t pause_limits_ms[] = {
-    [SEAMLESS] = 500,
-    [MOVING] = 1000,
-    [FLOODED] = 5000,
-    [OUTAGE] = 5000,
+    [SEAMLESS] = 500, [MOVING] = 1000, [SLOW] = PATIENCE_MS,
+    [FLOODED] = 5000, [OUTAGE] = 5000,
 };
 
 /* The values of a key are the numbers from 1 on. */
@@ -300,14 +296,21 @@ struct key {
 
     /* For each value, the writes that may yet take effect. Only deletes have
      * the same value more than once. */
-    int uncertain[WRITES_MAX];
+    int uncertain[1000];
 };
+
+/* Only the soak writes a key so often that values share a counter, and it
+ * tolerates no write whose outcome is unknown. */
+static int *key_uncertain(struct key *key, int value) {
+    return &key->uncertain[(size_t)value % COUNT(key->uncertain)];
+}
 
 static struct load {
     pthread_t thread;
     const char *names;
     enum tolerance tolerance;
-    struct key keys[KEYS];
+    struct key keys[LOAD_KEYS];
+    int slowest_ms;
     _Atomic bool is_running;
     _Atomic int acknowledged;
     char *_Atomic violation; /* It describes a wrong response, or is NULL. */
@@ -340,12 +343,15 @@ static struct response key_request(const struct key *key,
     struct response response = http(node, line, "", body);
     int duration_ms = (int)(now_ms() - began_at);
 
+    if (duration_ms > load.slowest_ms)
+        load.slowest_ms = duration_ms;
     if (duration_ms > pause_limits_ms[load.tolerance] + BUSY_MACHINE_MS)
         load.violation =
             text("%s on %s took %d ms", line, node->name, duration_ms);
     if (!is_tolerated(method, response.status))
         load.violation = text("%s on %s got %d %s", line, node->name,
                               response.status, response.body);
+    free(line);
     return response;
 }
 
@@ -353,18 +359,21 @@ static struct response key_request(const struct key *key,
 static void key_read(struct key *key, const struct node *node) {
     struct response response = key_request(key, node, "GET", NULL);
     int value = response.status == 200 ? atoi(response.body) : ABSENT;
+    char *expected = value_print(value);
+    bool was_sent = value > ABSENT && value <= key->last_sent &&
+                    strcmp(response.body, expected) == 0;
 
+    free(expected);
+    response_free(response);
     if (response.status != 200 && response.status != 404)
         return;
-    bool was_sent = value > ABSENT && value <= key->last_sent &&
-                    strcmp(response.body, value_print(value)) == 0;
     if (response.status == 200 && !was_sent) {
         load.violation = text("a read on %s got garbage", node->name);
-    } else if (value != key->current && key->uncertain[value] == 0) {
+    } else if (value != key->current && *key_uncertain(key, value) == 0) {
         load.violation = text("a read on %s got the value %d instead of %d",
                               node->name, value, key->current);
     } else if (value != key->current) {
-        key->uncertain[value]--;
+        *key_uncertain(key, value) -= 1;
         key->current = value;
     }
 }
@@ -372,20 +381,19 @@ static void key_read(struct key *key, const struct node *node) {
 /* Write the key's next value. One write in four is a delete. */
 static void key_write(struct key *key, const struct node *node) {
     bool is_delete = random() % 4 == 0;
-
-    if (key->last_sent == WRITES_MAX - 1)
-        return;
     int value = is_delete ? ABSENT : ++key->last_sent;
     char *body = is_delete ? NULL : value_print(value);
-    int status =
-        key_request(key, node, is_delete ? "DELETE" : "PUT", body).status;
+    struct response response =
+        key_request(key, node, is_delete ? "DELETE" : "PUT", body);
 
-    if (status == 200) {
+    if (response.status == 200) {
         key->current = value;
         load.acknowledged++;
     }
-    if (status == 504 || status == 0)
-        key->uncertain[value]++;
+    if (response.status == 504 || response.status == 0)
+        *key_uncertain(key, value) += 1;
+    free(body);
+    response_free(response);
 }
 
 static const struct node *load_choose_node(void) {
@@ -397,7 +405,7 @@ static const struct node *load_choose_node(void) {
 static void *load_main(void *unused) {
     bool must_be_ready = load.tolerance == SEAMLESS || load.tolerance == MOVING;
 
-    for (int i = 0; load.is_running; i = (i + 1) % KEYS) {
+    for (int i = 0; load.is_running; i = (i + 1) % LOAD_KEYS) {
         const struct node *probed = load_choose_node();
 
         key_read(&load.keys[i], load_choose_node());
@@ -435,26 +443,28 @@ void load_start(const char *names, enum tolerance tolerance) {
     assert_false(load.is_running);
     load.names = names;
     load.tolerance = tolerance;
+    load.slowest_ms = 0;
     load.is_running = true;
     assert_int_equal(pthread_create(&load.thread, NULL, load_main, NULL), 0);
-    load_wait_for_writes(KEYS);
+    load_wait_for_writes(LOAD_KEYS);
 }
 
 void load_progress(void) {
     load_wait_for_writes(PROGRESS);
 }
 
-void load_stop(void) {
+int load_stop(void) {
     load_progress();
     load_join();
     EXPECT(load.violation == NULL, "%s", load.violation);
+    return load.slowest_ms;
 }
 
 void load_finish(void) {
     load_stop();
     load.tolerance = SEAMLESS;
     for (const char *name = running_names(); *name != '\0'; name++) {
-        for (int i = 0; i < KEYS && load.violation == NULL; i++)
+        for (int i = 0; i < LOAD_KEYS && load.violation == NULL; i++)
             key_read(&load.keys[i], node_named(*name));
     }
     EXPECT(load.violation == NULL, "%s", load.violation);

@@ -120,10 +120,13 @@ void batch_await(const struct node *node, struct batch batch);
  * the named nodes. The test always fails if the client sees an old value,
  * misses an acknowledged write or delete, or sees a write that was refused. */
 
+#define LOAD_KEYS 64
+
 /* What else the client may see. */
 enum tolerance {
     SEAMLESS, /* No error, no node that is not ready, no pause of 0.5 s. */
     MOVING,   /* The same, but no pause of a second. */
+    SLOW,     /* No error, but any pause. */
     FLOODED,  /* Writes may get 503 or 504, but reads must succeed. */
     OUTAGE    /* 503, 504 and broken connections. */
 };
@@ -135,8 +138,9 @@ void load_start(const char *names, enum tolerance tolerance);
 /* Wait until the client has had a number of further writes acknowledged. */
 void load_progress(void);
 
-/* Wait for progress, stop the client, and judge what it has seen. */
-void load_stop(void);
+/* Wait for progress, stop the client, and judge what it has seen. Return the
+ * milliseconds that its slowest request since load_start() took. */
+int load_stop(void);
 
 /* Call load_stop(), and then read all keys through each running node. */
 void load_finish(void);
