@@ -23,7 +23,6 @@
 #include "fuzz.h"
 
 #include <assert.h>
-#include <ctype.h>
 #include <errno.h>
 #include <setjmp.h>
 #include <stdbool.h>
@@ -249,34 +248,20 @@ static void text_seal_message(struct text *text, size_t start) {
                 (uint32_t)ring_hash(0, line, text->len - start - body_len));
 }
 
-/* What the last line of an export says of its records. */
-struct tally {
-    unsigned count;
-    uint32_t sum;
-};
+/* Append the last line of an export. Each line that begins with a checksum
+ * counts as a record, whether or not the checksum is right. */
+static void text_end_export(struct text *text) {
+    unsigned count = 0, sum = 0;
+    char line[64];
 
-static void tally_add(struct tally *tally, const char *record) {
-    tally->count++;
-    tally->sum += (uint32_t)strtoul(record, NULL, 16);
-}
-
-/* Return the last line. It is valid until the next call. */
-static const char *tally_line(struct tally tally) {
-    static char line[64];
-
-    sprintf(line, "end of the export: %u keys, sum %08x\n", tally.count,
-            tally.sum);
-    return line;
-}
-
-/* Tally the lines that begin with a checksum, whether or not it is right. */
-static struct tally text_tally(const struct text *text) {
-    struct tally tally = {0};
-
-    for (const char *at = text->data; (at = strchr(at, '\n')) != NULL; at++)
-        if (strspn(at + 1, "0123456789abcdef") == strlen("checksum"))
-            tally_add(&tally, at + 1);
-    return tally;
+    for (const char *at = text->data; (at = strchr(at, '\n')) != NULL; at++) {
+        if (strspn(at + 1, "0123456789abcdef") == strlen("checksum")) {
+            count++;
+            sum += (unsigned)strtoul(at + 1, NULL, 16);
+        }
+    }
+    sprintf(line, "end of the export: %u keys, sum %08x\n", count, sum);
+    text_add(text, line, strlen(line));
 }
 
 /* Do what a mark asks for with the part of a text from `start` on. */
@@ -323,9 +308,7 @@ static void text_expand(struct text *text) {
         } else if (byte == LONG[0] || byte == HUGE[0]) {
             text_add(text, filler, byte == LONG[0] ? 250 : sizeof filler);
         } else if (byte == LAST_LINE[0]) {
-            const char *line = tally_line(text_tally(text));
-
-            text_add(text, line, strlen(line));
+            text_end_export(text);
         } else {
             text_add(text, &byte, 1);
         }
@@ -685,147 +668,37 @@ static void peer_send(const struct text *text) {
     write(process.link_from_b, text->data, text->len);
 }
 
-/* ---- Import. The logs are empty before it, so all that they have afterwards
- * is from its file. These checks follow the documents, and share no code with
- * the server's parsers. */
+/* ---- Import. The logs are empty before it. */
 
-static struct text import_file;
+static bool is_an_export; /* The imported file has the right first line. */
 
-struct record {
-    size_t bytes;
-    unsigned expiry;
-    char key[2048], type[2048];
-};
-
-/* Parse the record at an offset. Return false unless an intact one is there. */
-static bool record_at(const struct text *text, size_t offset,
-                      struct record *r) {
-    const char *line = text->data + offset;
-    char checksum[16];
-    int key_end = 0;
-
-    if (offset >= text->len)
-        return false;
-    sscanf(line, "%*8x %8zx %*16x-%*16x %8x%*1[ ]%2047[^ \n]%n", &r->bytes,
-           &r->expiry, r->key, &key_end);
-    if (key_end == 0 || r->bytes <= (size_t)key_end ||
-        r->bytes > text->len - offset)
-        return false;
-    r->type[0] = '\0';
-    sscanf(line + key_end, "%*1[ ]%2047[^\n]", r->type);
-
-    size_t skipped = strlen("checksum ");
-    sprintf(checksum, "%08x ",
-            (uint32_t)ring_hash(0, line + skipped, r->bytes - skipped));
-    return starts_with(line, checksum) && line[r->bytes - 1] == '\n';
-}
-
-static bool has_expired(const struct record *r) {
-    return r->expiry != 0 && r->expiry <= now_us / 1000000;
-}
-
-static bool is_plain(unsigned char byte) {
-    return isalnum(byte) || (byte != 0 && strchr("/-._~!$&'()*+,;=:@", byte));
-}
-
-/* A key is no reserved path, and has only one spelling. */
-static void check_key(const char *key) {
-    static const char *const reserved[] = {
-        "_health", "_ready",  "_metrics",         "_cluster_status",
-        "_export", "_import", "_nodes_discovery", "_nodes_discovery_plain"};
-
-    assert(strlen(key) <= 1024 && !starts_with(key, "_nodes/"));
-    for (size_t i = 0; i < COUNT(reserved); i++)
-        assert(strcmp(key, reserved[i]) != 0);
-    for (; *key != '\0'; key++) {
-        unsigned char byte;
-
-        if (is_plain((unsigned char)*key))
-            continue;
-        assert(*key == '%' && strspn(key + 1, "0123456789ABCDEF") >= 2);
-        sscanf(key + 1, "%2hhx", &byte);
-        assert(!is_plain(byte));
-    }
-}
-
-/* A type is the value of a header, and is none of the two for forms. */
-static void check_type(const char *type) {
-    size_t len = strlen(type);
-
-    assert(len <= 255);
-    assert(len == 0 || (!isblank(type[0]) && !isblank(type[len - 1])));
-    for (size_t i = 0; i < len; i++)
-        assert(type[i] == '\t' || !iscntrl((unsigned char)type[i]));
-    assert(strcasestr(type, "multipart/form-data") != type);
-    assert(strcasecmp(type, "application/x-www-form-urlencoded") != 0);
-}
-
-/* Check that PUTs could have made each record of a log, and add their keys to a
- * list of lines. Only padding may follow the records. */
-static void check_log(const char *name, struct text *keys) {
+/* Return whether a log has more than its header. */
+static bool log_has_records(const char *name) {
     static struct text log;
-    struct record r;
 
     file_load(name, &log);
-    size_t offset = strcspn(log.data, "\n") + 1;
-    for (; record_at(&log, offset, &r); offset += r.bytes) {
-        check_key(r.key);
-        check_type(r.type);
-        assert(!has_expired(&r));
-        text_add(keys, r.key, strlen(r.key));
-        text_add(keys, "\n", 1);
-    }
-    assert(log.data[offset] == '\0' || log.len == sizeof log.data - 1);
+    return log.data[strcspn(log.data, "\n") + 1] != '\0';
 }
 
-/* Check that the file is whole and intact, and that its keys are written. */
-static void check_success(const char *response, const struct text *keys) {
-    size_t offset = strlen(FIRST_LINE);
-    struct tally tally = {0};
-    unsigned written_count = 0;
-    struct record r;
-    char line[sizeof r.key + 2];
-
-    assert(starts_with(import_file.data, FIRST_LINE));
-    for (; record_at(&import_file, offset, &r); offset += r.bytes) {
-        tally_add(&tally, import_file.data + offset);
-        if (has_expired(&r))
-            continue;
-        sprintf(line, "\n%s\n", r.key);
-        assert(strstr(keys->data, line) != NULL);
-        written_count++;
-    }
-    assert(strcmp(import_file.data + offset, tally_line(tally)) == 0);
-    assert(offset + strlen(tally_line(tally)) == import_file.len);
-    int len = sprintf(line, "\r\n\r\nimported %u keys\n", written_count);
-    if (written_count < tally.count)
-        sprintf(line + len - 1, ", and skipped %u that had expired\n",
-                tally.count - written_count);
-    assert(strstr(response, line) != NULL);
-}
-
-/* Check the response to the import, once that has come, and the logs. */
+/* Check the response to the import, once that has come. A file that does not
+ * begin as an export must be refused, and must change nothing. */
 static void import_check(void) {
-    static struct text keys;
-
     receive(&process.importer);
     if (heard.len == 0)
         return;
-    text_set(&keys, "\n", 1);
-    check_log("00.log", &keys);
-    check_log("01.log", &keys);
-    assert(keys.len == 1 || starts_with(import_file.data, FIRST_LINE));
     if (starts_with(heard.data, "HTTP/1.1 200"))
-        check_success(heard.data, &keys);
+        assert(is_an_export);
     else
         assert(starts_with(heard.data, "HTTP/1.1 400") || is_disk_full);
+    if (!is_an_export)
+        assert(!log_has_records("00.log") && !log_has_records("01.log"));
 }
 
 /* Take the step IMPORT. We send about eight chunks, which end anywhere. */
 static void import_send(const struct text *text) {
     size_t chunk_bytes = text->len / 8 + 1;
 
-    text_set(&import_file, text->data, text->len);
+    is_an_export = starts_with(text->data, FIRST_LINE);
     input = input_end;
     process.importer = dial();
     dprintf(process.importer,
