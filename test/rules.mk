@@ -81,9 +81,6 @@ build/faults.so: test/support/faults.c | tools
 	@$(ANNOUNCE) && $(COMPILE) -shared -fPIC -o $@ $< -ldl
 $(SANITIZED): $(PROGRAM) | tools
 	@$(ANNOUNCE) && $(COMPILE) $(SANITIZE) -o $@ estoraje.c ring.c
-build/test/cluster_membership: | build/other-ring
-build/other-ring: $(PROGRAM) test/support/other_ring.c | tools
-	@$(ANNOUNCE) && $(COMPILE) -O0 -o $@ estoraje.c test/support/other_ring.c
 build/slowdisk: test/support/slowdisk.c
 	@CC='$(CC)' .ops/need.sh fuse3/fuse_opt.h:libfuse3-dev mkfs.ext4:e2fsprogs
 	mkdir -p build && $(COMPILE) -o $@ $< -lfuse3

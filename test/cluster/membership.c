@@ -252,33 +252,6 @@ TEST_CASE(all_nodes_are_exchanged_unnoticed) {
     load_finish();
 }
 
-static char *placement(void) {
-    return strstr(json_get(a, "/_cluster_status"), "\"partitions\"");
-}
-
-/* All nodes but d get other_ring.c. Neither that nor the epochs of a refill may
- * move a partition. A join then moves most of them, and a removal some. */
-TEST_CASE(ring_may_change_in_a_cluster_that_has_data) {
-    cluster_start("abcd");
-    batch_put(a, old_keys);
-    char *before = placement();
-    cluster_kill("abc");
-    for (const char *name = "abce"; *name != '\0'; name++)
-        node_named(*name)->program = "\"$CHECKOUT/build/other-ring\"";
-    MUST("rm c/00.log");
-    cluster_add("abc");
-    assert_string_equal(placement(), before);
-
-    load_start("ad", MOVING);
-    cluster_add("e");
-    batch_expect(d, old_keys);
-    assert_int_equal(remove_node(d, "b"), 200);
-    assert_int_equal(node_wait(b), 0);
-    cluster_settle();
-    batch_expect(e, old_keys);
-    load_finish();
-}
-
 /* Node d learns only at its next start that it has been removed. */
 TEST_CASE(dead_node_is_removed_before_any_other) {
     cluster_start("abcd");

@@ -214,7 +214,6 @@ struct node *node_new(const char *name) {
 
     *node = (struct node){.name = strdup(name), .prefix = "", .flags = ""};
     node->port = port_reserve();
-    node->program = "\"$ESTORAJE\"";
     node->can_have_faults = true;
     return node;
 }
@@ -236,10 +235,10 @@ void node_spawn(struct node *node) {
         preload =
             text("env LD_PRELOAD=./faults.so FAULTS=\"$SANDBOX/%s\"", name);
     }
-    node->pid = process_start("exec >%s 2>&1; exec %s %s %s -name %s"
-                              " -port %d -dataPath %s %s",
-                              log, preload, node->prefix, node->program, name,
-                              node->port, name, node->flags);
+    node->pid = process_start("exec >%s 2>&1; exec %s %s \"$ESTORAJE\""
+                              " -name %s -port %d -dataPath %s %s",
+                              log, preload, node->prefix, name, node->port,
+                              name, node->flags);
 }
 
 void node_start(struct node *node) {
@@ -779,7 +778,6 @@ int main(void) {
     }
     environment_clean();
     setenv("ESTORAJE", absolute, true);
-    setenv("CHECKOUT", realpath(".", NULL), true);
     faults_library = realpath("build/faults.so", NULL);
 
     /* A sanitizer must not exit with a code that the server uses. */

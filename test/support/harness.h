@@ -135,7 +135,6 @@ struct node {
 
     /* These are shell text, which a test may set before it starts the node. */
     const char *prefix;   /* Before the program: "env A=b", "unshare -r". */
-    const char *program;  /* By default, the server that is being tested. */
     const char *flags;    /* After -name, -port and -dataPath. */
     bool can_have_faults; /* Preload faults.c. It is true by default. */
 };
