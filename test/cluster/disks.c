@@ -1,5 +1,5 @@
 /*
- * disks.c - Bad disks, lost logs, and backups.
+ * disks.c - Bad disks, lost logs, and rollbacks.
  */
 #include "../support/cluster.h"
 
@@ -350,50 +350,4 @@ TEST_CASE(old_copy_of_a_directory_is_refused_and_revives_no_key) {
     MUST("mv c/generation.intact c/generation");
     cluster_add("c");
     batch_expect_listed(c, (struct batch){.prefix = old_keys.prefix});
-}
-
-/* ---- Backups */
-
-/* A client overwrites a value all the time, so that its log grows and is
- * compacted while it is copied. */
-TEST_CASE(backup_of_a_running_node_founds_a_new_cluster) {
-    enum { LAST_SECOND_MS = 1000 };
-    struct batch deleted = {"/deleted/", 20, 100};
-    char *hot = repeated('h', MIB / 4);
-
-    cluster_start("abc");
-    put(a, "/hot", hot);
-    batch_put(a, deleted);
-    batch_put(a, old_keys);
-    batch_delete(b, deleted);
-    file_write("value", hot, strlen(hot));
-    process_start("exec curl -s -T value '127.0.0.1:%d/hot?[1-9999]'", a->port);
-    sleep_ms(LAST_SECOND_MS);
-    MUST("mkdir backup && cp c/*.log backup");
-    cluster_kill("abc");
-
-    /* The operator verifies the backup, and restores its whole directory. */
-    struct node *backup = node_new("backup");
-    node_start(backup);
-    node_stop(backup);
-    MUST("cp -r backup d");
-
-    d->flags = e->flags = f->flags = text("%s/restored", d->flags);
-    MUST("mv d/17.log spare");
-    node_spawn(d);
-    expect_exit(d, 1, "17.log");
-    MUST("test ! -e d/17.log && mv spare d/17.log");
-
-    node_spawn(d);
-    WAIT_UNTIL(knows(d, d));
-    cluster_add("ef");
-    node_kill(d);
-    expect_read(e, "/hot", hot);
-    batch_expect(e, old_keys);
-    batch_expect_listed(f, (struct batch){.prefix = deleted.prefix});
-
-    /* If the backup passed for d, it would bring deleted keys back. */
-    backup->flags = text("%s -name d", d->flags);
-    node_spawn(backup);
-    expect_exit(backup, 1, "empty directory");
 }

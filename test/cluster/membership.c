@@ -33,6 +33,7 @@ TEST_CASE(directory_with_data_founds_a_cluster_but_joins_none) {
     put(d, "/foreign", "value");
     node_stop(a);
     node_stop(d);
+    MUST("cp -R a e");
 
     a->flags = d->flags = clustered;
     node_spawn(a);
@@ -42,8 +43,13 @@ TEST_CASE(directory_with_data_founds_a_cluster_but_joins_none) {
     expect_exit(d, 1, "empty");
     assert_true(cluster_is_settled());
 
-    /* On its own, a member would serve values that the others replace. */
+    /* If the copy passed for a, it would bring deleted keys back. */
     node_kill(a);
+    e->flags = text("%s -name a", clustered);
+    node_spawn(e);
+    expect_exit(e, 1, "empty directory");
+
+    /* On its own, a member would serve values that the others replace. */
     a->flags = "";
     node_spawn(a);
     expect_exit(a, 1, "-etcd");
