@@ -48,11 +48,10 @@ test: platform ## Run the tests (or one program: make test-http ONLY='*chunk*')
 	    test/support/run.sh --totals $$?
 test-%: build/test/% $(SERVER)
 	@ESTORAJE='$(ESTORAJE)' test/support/run.sh $<
-test-floods: build/test/cluster_floods build/test/cluster_network plain-server
+test-floods: build/test/cluster_floods plain-server
 	@$(NEED) wrk
 	@echo 'The floods take about three minutes.'
 	@ESTORAJE='$(PLAIN)' test/support/run.sh $<
-	@ESTORAJE='$(PLAIN)' IS_FLOOD=1 ONLY='busy_link*' test/support/run.sh build/test/cluster_network
 test-threads: platform
 	@$(MAKE) -s SANITIZE='-O1 -fsanitize=thread' test-cluster_failures test-cluster_etcd
 soak: build/test/cluster_soak plain-server

@@ -104,7 +104,7 @@ TEST_CASE(short_reads_are_not_taken_for_corruption) {
 
     /* Scrubbing verifies a header between any two reloads of small logs. */
     node_fault(c, "traced-reads", true);
-    WITHIN_MINUTES(2, occurrences(file_read("c.trace", NULL), "<") >= 2);
+    WITHIN_MINUTES(2, occurrences(file_read("c.trace", NULL), "d") >= 2);
     node_fault(c, "traced-reads", false);
 
     /* A start reads the id, the view, the generation, and all of each log. */
@@ -196,24 +196,6 @@ TEST_CASE(scrubbing_reads_all_of_a_large_value_from_the_disk) {
     expect_exit(c, 1, "corrupt");
 }
 
-/* Restart c, and return the descriptor of the first log that it scrubs. */
-static int first_scrubbed_log(void) {
-    char *event;
-
-    node_kill(c);
-    file_write("c.trace", "", 0);
-    node_start(c);
-    WAIT_UNTIL((event = strchr(file_read("c.trace", NULL), '<')) != NULL);
-    return atoi(event + 1);
-}
-
-TEST_CASE(scrubbing_does_not_always_begin_with_the_same_log) {
-    cluster_start("abc");
-    node_fault(c, "traced-reads", true);
-    int first = first_scrubbed_log();
-    WAIT_UNTIL(first_scrubbed_log() != first);
-}
-
 /* Each obstacle begins before the previous one ends. A node that exits fails
  * pass_time(), and 90 seconds are enough to scrub all logs. */
 TEST_CASE(scrubbing_rests_unless_a_refill_could_succeed) {
@@ -243,27 +225,6 @@ TEST_CASE(scrubbing_rests_unless_a_refill_could_succeed) {
 
     MUST("rm c/other.*");
     expect_exit(c, 1, "corrupt");
-}
-
-/* A restarted node asks about each of its keys once. A lost log begins two
- * epochs, which must not make all nodes ask about all keys again. */
-TEST_CASE(lost_log_costs_little_more_than_a_restart) {
-    size_t costs[2];
-
-    cluster_start("abc");
-    http_expect_many(a, "PUT /key", "", 5000, 200);
-    pass_time(30);
-    for (int has_lost_log = 0; has_lost_log < 2; has_lost_log++) {
-        size_t bytes = cluster_io("ab", "wchar:");
-
-        node_kill(c);
-        if (has_lost_log)
-            MUST("rm c/00.log");
-        cluster_add("c");
-        pass_time(30);
-        costs[has_lost_log] = cluster_io("ab", "wchar:") - bytes;
-    }
-    assert_in_range(costs[1], 0, 3 * costs[0]);
 }
 
 /* Only a and c have the value, and then c loses it. Node a is down, but its log

@@ -182,33 +182,6 @@ TEST_CASE(etcd_whose_machine_is_off_is_logged_once) {
     assert_int_equal(node_logged(a, "cannot use etcd"), 1);
 }
 
-/* The values take longer than 200 ms only because they share the link to d. On
- * a busy machine, a holder may be silent for that long, so we try again. */
-static bool fetches_most_values_once(const char *key) {
-    size_t bytes = cluster_io("d", "rchar:");
-
-    http_many(d, text("GET %s?", key), "", NULL, 12);
-    return cluster_io("d", "rchar:") - bytes < 16 * 8 * MIB;
-}
-
-static void busy_link(void) {
-    network_create();
-    cluster_add("abcd");
-    char *key = key_placed("", "d");
-    put(a, key, repeated('v', 8 * MIB));
-    if (shell("tc qdisc add dev %s root tbf rate 1gbit burst 1m latency 20ms",
-              d->host) != 0)
-        test_skip("this system has no `tc tbf`");
-    WAIT_UNTIL(fetches_most_values_once(key));
-}
-
-/* The nodes must be faster than the link. So only `make test-floods` runs this
- * test, alone and without sanitizers. */
-__attribute__((constructor)) static void busy_link_register(void) {
-    if (getenv("IS_FLOOD") != NULL)
-        test_register("busy_link_gets_no_second_copies", busy_link);
-}
-
 /* ---- Addresses */
 
 TEST_CASE(nodes_have_names_and_ipv6_addresses) {

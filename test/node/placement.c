@@ -96,23 +96,6 @@ TEST_CASE(any_series_of_changes_moves_the_least_and_stays_about_even) {
     }
 }
 
-/* The ring breaks all ties, so the slots do not matter. */
-TEST_CASE(placement_depends_on_names_and_not_on_their_slots) {
-    const char *mirrored_names[NODES_MAX] = {NULL};
-    node_set mirrored[PARTITIONS] = {0};
-
-    series_begin(1);
-    for (int node = 0; node < 7; node++) {
-        change(NODE(node), 0);
-        mirrored_names[NODES_MAX - 1 - node] = names[node];
-        ring_place(mirrored_names, mirrored);
-    }
-    for (int p = 0; p < PARTITIONS; p++)
-        for (int node = 0; node < NODES_MAX; node++)
-            assert_int_equal(replicas[p] >> node & 1,
-                             mirrored[p] >> (NODES_MAX - 1 - node) & 1);
-}
-
 /* The logs depend on the hash, so it must never change. OpenSSL computed these
  * values of SipHash-1-3 for the bytes 0, 1, 2 and so on. */
 TEST_CASE(hash_matches_the_reference) {

@@ -24,8 +24,8 @@
  *                      node starts
  *     unset-clock      the time of day stays in the first second of 1970
  *     traced-reads     the file $FAULTS.trace gets an "a" for each advice to
- *                      prefetch, an "r" for each read, and <N> for each advice
- *                      to drop the cache of descriptor N
+ *                      prefetch, an "r" for each read, and a "d" for each
+ *                      advice to drop the cache
  *
  * A call that hangs creates the file $FAULTS.NAME.met. If $KILL_AT is N, the
  * node gets SIGKILL just before its Nth write, sync, rename or unlink. If
@@ -167,12 +167,8 @@ int posix_fadvise64(int fd, off64_t offset, off64_t len, int advice) {
         REAL(pwrite64)(fd, "?", 1, DAMAGE_OFFSET);
     if (advice == POSIX_FADV_WILLNEED)
         trace_add("a");
-    if (advice == POSIX_FADV_DONTNEED) {
-        char event[16];
-
-        sprintf(event, "<%d>", fd);
-        trace_add(event);
-    }
+    if (advice == POSIX_FADV_DONTNEED)
+        trace_add("d");
     return REAL(posix_fadvise64)(fd, offset, len, advice);
 }
 
