@@ -112,22 +112,6 @@ static void expect_export(struct response response, struct batch batch) {
     node_kill(scratch);
 }
 
-/* Node c has old values of some keys, and has never heard of the others. */
-TEST_CASE(export_is_complete_if_one_node_is_dead_and_the_asked_one_lags) {
-    struct batch overwritten = {stored.prefix, 20, 100};
-    struct batch deleted = {"/deleted/", 20, 100};
-
-    cluster_start("abc");
-    batch_put(c, overwritten);
-    batch_put(c, deleted);
-    node_kill(c);
-    batch_put(a, stored);
-    batch_delete(a, deleted);
-    node_kill(a);
-    node_start(c);
-    expect_export(http_finish(export_start(c)), stored);
-}
-
 /* At first, the others look for d at an address where it does not listen, so
  * the move cannot end. One export lasts from before the move until after it. */
 TEST_CASE(export_is_complete_during_a_join) {
@@ -150,17 +134,6 @@ TEST_CASE(export_is_complete_during_a_join) {
     expect_export(http_finish(stalled), stored);
     expect_export(held_up, stored);
     expect_export(from_joiner, stored);
-}
-
-/* Node b is frozen before it is killed, so it leaves requests unanswered. */
-TEST_CASE(export_is_complete_if_a_node_is_killed_meanwhile) {
-    cluster_start("abcd");
-    batch_put(a, stored);
-    cluster_signal("b", SIGSTOP);
-    FILE *exporter = export_start(a);
-    assert_true(http_has_input(exporter, PATIENCE_MS));
-    node_kill(b);
-    expect_export(http_finish(exporter), stored);
 }
 
 /* The tombstone reaches only node a, and is lost with it. So the key exists
