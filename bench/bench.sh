@@ -1,14 +1,13 @@
 #!/bin/sh
-# Measure estoraje with wrk, and print a table in Markdown. README.md in this
+# Measure estoraje beside etcd, and print a table in Markdown. README.md in this
 # directory explains the method. If gnuplot is installed, draw build/pause.svg too.
 #
 # Usage: make bench [SETTING=VALUE...]
 #
-#   CASES     the functions case_* to run; 'requests large pause sustained'
+#   CASES     the functions case_* to run; 'requests large pause'
 #   ESTORAJE  the executable to measure
-#   STORES    the stores in the cases "requests", "large" and "keys"; 'estoraje etcd'
-#   ROUNDS    how often each figure is measured; 3
-#   DURATION  the seconds per run; 4. The sustained run takes 8 times as long
+#   PAIRS     how many pairs of runs a ratio comes from; 9
+#   ROUNDS    how often a figure without a ratio is measured; 3
 #   KEYS      how many keys the case "keys" stores; 1000000
 #   PORT      the servers use the 30 ports after this one; 21000
 #   DIR       where the servers keep their data. The default is build/, because
@@ -17,115 +16,148 @@ set -eu
 export LC_ALL=C
 cd "$(dirname "$0")/.."
 
-: "${CASES:=requests large pause sustained}" "${ESTORAJE:=./estoraje}" "${ROUNDS:=3}"
-: "${DURATION:=4}" "${PORT:=21000}" "${DIR:=build}"
-: "${STORES:=estoraje etcd}" "${KEYS:=1000000}"
+: "${CASES:=requests large pause}" "${ESTORAJE:=./estoraje}" "${PAIRS:=9}"
+: "${ROUNDS:=3}" "${KEYS:=1000000}" "${PORT:=21000}" "${DIR:=build}"
 TIMEOUT=600 # We give up on a step after so many seconds.
 KIB=1024
 MIB=1048576
+RATIO='Times as fast'
 dir=
 . bench/tools.sh
 
 # ---- Results.
 
-# begin COLUMN: The next figures belong to this store.
+# begin NODES: Stop all servers. The next figures are for so many nodes.
 begin() {
-    column=$1
-    echo "Round $round of $ROUNDS: $column" >&2
     stop_all
+    size="$1 nodes"
+    [ "$1" != 1 ] || size='1 node'
 }
 
-# report NAME FIGURE: Print a figure, but leave it out of the table.
-report() { printf '    %s: %g\n' "$1" "$2" >&2; }
-
-# record ROW FIGURE [INTERFACE]: A figure of etcd always names its interface.
+# record ROW COLUMN FIGURE
 record() {
-    case $column in
-    etcd*) interface=${3:-gateway} ;;
-    *) interface= ;;
-    esac
-    report "$1" "$2"
-    echo "$1|$column|$2|$interface" >>"$dir/results"
+    echo "$size: $1|$2|$3" >>"$dir/results"
+    printf '%s: %s: %s: %g\n' "$size" "$1" "$2" "$3" >&2
 }
-
-# recorded ROW COLUMN: Print the latest such figure.
-recorded() { grep -F "$1|$2|" "$dir/results" | tail -n 1 | cut -d '|' -f 3; }
 
 # distinct FIELD: Print a field's values in the order of their first use.
 distinct() { cut -d '|' -f "$1" "$dir/results" | awk '!seen[$0]++'; }
 
-# Print the median and the range of the figures in the input, with three digits.
+# print_cell ROW COLUMN: Print the median and the range, with three digits. If the
+# row has a ratio, only that gets a range, as the other ranges show mostly drift.
 print_cell() {
-    sort -g -t '|' -k 3 | awk -F '|' '
-        function short(x) { return sprintf("%.3g", x) + 0 }
-        { sorted[NR] = $3; interface = $4 }
-        END {
-            if (NR > 0) printf " %s", short(sorted[int((NR + 1) / 2)])
-            if (NR > 1) printf " (%s–%s)", short(sorted[1]), short(sorted[NR])
-            if (interface) printf ", %s", interface
-            printf " |"
-        }'
+    has_range=1
+    if [ "$2" != "$RATIO" ] && grep -qF "$1|$RATIO|" "$dir/results"; then
+        has_range=0
+    fi
+    grep -F "$1|$2|" "$dir/results" | cut -d '|' -f 3 | sort -g |
+        awk -v has_range=$has_range '
+            { sorted[NR] = sprintf("%.3g", $1) + 0 }
+            END {
+                if (NR > 0) printf " %s", sorted[int((NR + 1) / 2)]
+                if (NR > 1 && has_range) printf " (%s–%s)", sorted[1], sorted[NR]
+                printf " |"
+            }'
 }
 
 print_table() {
+    echo "$(nproc) CPUs ($(grep -Po -m 1 'model name\s*: \K.*' /proc/cpuinfo))," \
+        "$(awk '/^MemTotal/ { printf "%.0f", $2 / 2^20 }' /proc/meminfo) GiB," \
+        "$(uname -sm), $(df --output=fstype "$dir" | tail -n 1);" \
+        "$(etcd --version | head -n 1); $PAIRS pairs"
     printf '\n| Median (range) |'
     distinct 2 | sed 's/.*/ & |/' | tr -d '\n'
     printf '\n| --- |%s\n' "$(distinct 2 | sed 's/.*/ ---: |/' | tr -d '\n')"
     distinct 1 | while read -r row; do
         printf '| %s |' "$row"
-        distinct 2 | while read -r heading; do
-            grep -F "$row|$heading|" "$dir/results" | print_cell
+        distinct 2 | while read -r column; do
+            print_cell "$row" "$column"
         done
         echo
     done
 }
 
-# ---- What a request costs.
+# ---- Pairs. The machine's speed drifts, but two runs in a row see much the same.
 
-# measure_stores WORKLOAD: Call STORE_WORKLOAD for one server, and for three.
-measure_stores() {
-    for size in '1 node' '3 nodes'; do
-        for store in $STORES; do
-            begin "$(echo "$store, $size" | sed /etcd/s/node/member/)"
-            "${store}_$1" "${size% *}"
+# Each of these takes MODE and CLIENTS, and sets $rate from a run of one second.
+# Without h2load, etcd has no rate over gRPC.
+run_estoraje() { load "$nodes" "$1" "$2"; }
+run_etcd() {
+    rate=
+    if [ "$1" = insert ]; then
+        load "$members" etcd_insert "$2"
+    elif has_h2load; then
+        run_grpc "$1" "$2"
+    fi
+}
+
+# record_rate ROW COLUMN RATE: A row in ms is for a single client, which sends one
+# request after the other. Its mean latency is therefore the inverse of its rate.
+record_rate() {
+    [ -n "$3" ] || return 0
+    case $1 in
+    *' in ms'*) record "$1" "$2" "$(calculate "1000 / $3")" ;;
+    *) record "$1" "$2" "$3" ;;
+    esac
+}
+
+# compare ROW MODE CLIENTS [FIRST SECOND]: Alternate run_FIRST and run_SECOND. The
+# ratio is that of their rates, so in every row it is above 1 if FIRST is faster.
+compare() {
+    first=${4:-estoraje}
+    second=${5:-etcd}
+    order="$first $second"
+    for _ in $(seq "$PAIRS"); do
+        for side in $order; do
+            "run_$side" "$2" "$3"
+            case $side in
+            "$first") first_rate=$rate ;;
+            "$second") second_rate=$rate ;;
+            esac
+            sleep 0.1 # etcd commits its last writes to its database in this time.
         done
+        record_rate "$1" "$first" "$first_rate"
+        record_rate "$1" "$second" "$second_rate"
+        if [ -n "$second_rate" ]; then
+            record "$1" "$RATIO" "$(calculate "$first_rate / $second_rate")"
+        fi
+        order="${order#* } ${order% *}"
     done
 }
 
-estoraje_requests() {
+# start_both NODES KEYS VALUE_BYTES: etcd gets only the one key that h2load uses.
+start_both() {
     start_estoraje "$1"
-    fill 5000 $KIB
-    measure 'Reads/s' read 60
-    measure 'Writes/s' write 60
-    measure 'Writes/s, one client' write 1
-    check
-}
-
-etcd_requests() {
     start_etcd "$1"
-    fill 1 $KIB etcd_
-    measure_grpc 'Reads/s' read 60
-    measure_grpc 'Writes/s' write 60
-    measure_grpc 'Writes/s, one client' write 1
+    keys=1
+    value_bytes=$3
+    fill_etcd
+    fill 1 "$2" "$3"
 }
 
-estoraje_large() {
-    start_estoraje "$1"
-    fill 64 $MIB
-    measure '1 MiB: reads/s' read 6
-    measure '1 MiB: writes/s' write 6
-    check
+# ---- What a request costs.
+
+case_requests() {
+    for count in 1 3; do
+        begin $count
+        start_both $count 5000 $KIB
+        compare 'reads/s' read 60
+        compare 'a single read in ms' read 1
+        compare 'a single write in ms' write 1
+        compare 'writes/s' write 60
+        check
+    done
 }
 
-etcd_large() {
-    start_etcd "$1"
-    fill 1 $MIB etcd_
-    measure_grpc '1 MiB: reads/s' read 6
-    measure_grpc '1 MiB: writes/s' write 6
+case_large() {
+    for count in 1 3; do
+        begin $count
+        start_both $count 64 $MIB
+        compare 'reads/s of 1 MiB' read 6
+        compare 'writes/s of 1 MiB' write 6
+        check
+    done
 }
-
-case_requests() { measure_stores requests; }
-case_large() { measure_stores large; }
 
 # ---- What a client notices when one server of three fails.
 
@@ -143,41 +175,45 @@ list_writes() {
         END { for (i = 2; i <= NR; i++) print at[i - 1] - at[n], at[i] - at[n] }'
 }
 
-# measure_pause 'STATE SIGNAL' VICTIM URL
+# measure_pause STORE 'STATE SIGNAL' VICTIM URL
 # A client of another server sends one write after the other, and we record its
 # longest wait for a success. It abandons a write after a quarter of a second.
 # Otherwise, a write that went to etcd's old leader would wait for seven seconds.
 measure_pause() {
-    state=${1% *}
-    signal=${1#* }
+    state=${2% *}
+    signal=${2#* }
     launch client stdbuf -eL curl -q --silent --verbose --trace-time --noproxy '*' \
         --max-time 0.25 -o /dev/null -d '{"key":"a2V5","value":"dmFsdWU="}' \
-        "$3#[1-100000000]"
+        "$4#[1-100000000]"
     wait_for has_more_writes 0
     sleep 0.5
 
     writes_before=$(count_writes)
-    kill -s "$signal" "$(pid "server$2")"
-    [ "$signal" != KILL ] || rm "$dir/server$2.pid"
+    kill -s "$signal" "$(pid "server$3")"
+    [ "$signal" != KILL ] || rm "$dir/server$3.pid"
     sleep 2
     wait_for has_more_writes "$(count_writes)"
 
-    writes=$dir/${column%,*}.$state.$round
+    writes=$dir/$1.$state.$round
     list_writes "$writes_before" >"$writes"
-    record "Longest pause in ms, one node $state" \
+    record "longest pause in ms, one $state" "$1" \
         "$(awk '$2 > 0 { print 1000 * ($2 - $1) }' "$writes" | sort -g | tail -n 1)"
 }
 
 case_pause() {
-    for fault in 'killed KILL' 'frozen STOP'; do
-        begin 'estoraje, 3 nodes'
-        start_estoraje 3
-        measure_pause "$fault" 3 "$(url 1)/key"
+    for round in $(seq "$ROUNDS"); do
+        for fault in 'killed KILL' 'frozen STOP'; do
+            begin 3
+            start_estoraje 3
+            measure_pause estoraje "$fault" 3 "$(url 1)/key"
 
-        begin 'etcd, 3 members'
-        start_etcd 3
-        measure_pause "$fault" "$leader" "$(url $((leader == 25 ? 26 : 25)))/v3/kv/put"
+            begin 3
+            start_etcd 3
+            follower=$((leader == 25 ? 26 : 25))
+            measure_pause etcd "$fault" "$leader" "$(url $follower)/v3/kv/put"
+        done
     done
+    ! command -v gnuplot >/dev/null || draw_pause
 }
 
 # For each store, the chart shows the round whose pause is the table's median.
@@ -192,163 +228,190 @@ draw_pause() {
     echo 'The chart of the pauses is in build/pause.svg.' >&2
 }
 
-# ---- A longer run, beside repair and compaction.
+# ---- Slow volumes. This case and the later ones run only if CASES names them.
 
-keys_of_node3() { http "$(url 3)/_metrics" | sed -n 's/^estoraje_keys //p'; }
-
-# A compaction replaces a log by a new file, with another inode or time of birth.
-list_logs() { stat -c '%n %i %w' "$dir"/server*/*.log; }
-
-# measure_sustained MODE
-measure_sustained() {
-    echo "    Reading and writing for $((8 * DURATION)) s" >&2
-    measure 'Sustained: requests/s' "$1" 60 $((8 * DURATION))
-    record 'Sustained: 99th percentile in ms' "$(figure '99th percentile in ms')"
+# mount_volume SERVER OPERATIONS_PER_SECOND LATENCY_MS
+# The image is in memory, so that the real disk adds no delays of its own.
+mount_volume() {
+    DISK_OPERATIONS=$2 DISK_LATENCY_MS=$3 DISK_RATE=125 DISK_IMAGES=/dev/shm \
+        test/support/slowdisk.sh "$dir/server$1" 2000
 }
 
-case_sustained() {
-    [ "$round" = "$ROUNDS" ] || return 0
-    begin 'estoraje, 3 nodes'
-    start_estoraje 3
-    fill 20000 100
+# measure_volume LABEL OPERATIONS_PER_SECOND LATENCY_MS NODES CLIENTS
+measure_volume() {
+    begin "$4"
+    for n in $(seq "$4"); do
+        mount_volume "$n" "$2" "$3"
+        mount_volume $((24 + n)) "$2" "$3"
+    done
+    start_both "$4" 5000 $KIB
 
-    # Node 3 misses 100,000 more keys. The clients will use only the first
-    # 20,000, so every key that node 3 gains is the work of repair.
-    finish server3 TERM
-    urls=$(url 1)
-    fill 120000 100
-    fill 20000 $KIB
-    start_nodes 3 3
-
-    old_logs=$(list_logs)
-    old_keys=$(keys_of_node3)
-    measure_sustained mixed
-    report 'Keys repaired' $(($(keys_of_node3) - old_keys))
-    report 'Logs compacted, of 96' "$(list_logs | grep -cvxF "$old_logs")"
+    # The first writes also create files and make them grow.
+    for _ in 1 2 3; do
+        run_estoraje write "$5"
+        run_etcd write "$5"
+    done
+    compare "writes/s on $1, $5 clients" write "$5"
     check
-
-    begin 'etcd, 3 members'
-    start_filled_etcd 3 20000 $KIB
-    measure_sustained etcd_mixed
 }
 
-# ---- Harder cases, which run only if CASES names them.
+case_volumes() {
+    begin 1
+    mount_volume 1 3000 1 || return 0 # slowdisk.sh has printed the reason.
+
+    measure_volume 'a cloud volume' 3000 1 1 60
+    measure_volume 'a cloud volume' 3000 1 1 300
+    measure_volume 'a cloud volume' 3000 1 3 60
+    measure_volume 'a hard disk' 200 5 1 60
+}
+
+# ---- Many keys.
+
+has_all_keys() { http "$1/_metrics" | grep -x "estoraje_keys $keys"; }
+is_repaired() { http "$1/_metrics" | grep -x 'estoraje_unconfirmed_records 0'; }
+memory_kib() { awk '/^VmRSS/ { print $2 }' "/proc/$(pid server1)/status"; }
+
+catch_up() {
+    start_nodes 3
+    await_servers has_all_keys 3
+}
+
+# Our large transactions leave etcd's reads much slower, until it is restarted.
+start_filled_etcd() {
+    start_etcd "$1"
+    fill_etcd
+    for n in $members; do
+        wait_for revision "$n" # This read waits until the member has all keys.
+    done
+    sleep 1 # etcd commits them to its database within 100 ms.
+    for n in $members; do
+        kill_process "server$n"
+    done
+    start_etcd "$1"
+}
+
+# shellcheck disable=SC2086 # $nodes is a list.
+measure_keys() {
+    begin "$1"
+    start_estoraje "$1" second
+    empty_kib=$(memory_kib)
+    [ "$1" = 1 ] || finish server3 TERM
+    fill 1 "$KEYS" 100
+    if [ "$1" = 3 ]; then
+        timed catch_up
+        record 'seconds to catch up with all keys' estoraje "$seconds"
+    fi
+
+    sync_mode=always
+    for _ in $(seq "$ROUNDS"); do
+        for n in $nodes; do
+            finish "server$n" TERM
+        done
+        timed start_nodes $nodes
+        record 'seconds to start' estoraje "$seconds"
+        record 'bytes of memory per key' estoraje \
+            $((($(memory_kib) - empty_kib) * KIB / keys))
+    done
+
+    start_filled_etcd "$1"
+    await_servers is_repaired $nodes
+    compare 'reads/s among many keys' read 60
+    compare 'a single listing of ten keys in ms' list 1
+    compare "writes/s of new keys, with etcd's gateway" insert 60
+    check
+}
+
+case_keys() {
+    measure_keys 1
+    measure_keys 3
+}
+
+# ---- Idle connections. Two standalone nodes run, and only the first has any.
+
+run_crowded() { load 1 "$1" "$2"; }
+run_alone() { load 2 "$1" "$2"; }
+has_sockets() { [ "$(find "/proc/$(pid server1)/fd" -lname 'socket:*' | wc -l)" -gt "$1" ]; }
+
+# measure_idle ROW CLIENTS IDLE_CONNECTIONS
+# A node closes a connection that is idle for a minute, so each row starts afresh.
+measure_idle() {
+    begin 1
+    start_estoraje 1
+    start_nodes 2
+    fill 1 5000 $KIB
+    fill 2 5000 $KIB
+    echo 'function delay() return 3600 * 1000 end' >"$dir/idle.lua"
+    launch idle prlimit --nofile=$(($3 + 100)) \
+        wrk -t 1 -c "$3" -d $TIMEOUT -s "$dir/idle.lua" "$(url 1)"
+    wait_for has_sockets "$3"
+    compare "$1 beside $3 idle connections" read "$2" crowded alone
+    has_sockets "$3" || fail "the node has closed idle connections; lower PAIRS"
+}
+
+case_idle() {
+    for idle in 1000 10000; do
+        measure_idle 'a single read in ms' 1 $idle
+        measure_idle 'reads/s' 60 $idle
+    done
+}
+
+# ---- Cold reads, exports and imports. We compare these with nothing.
 
 bytes_read() { awk '/^read_bytes/ { print $2 }' "/proc/$(pid server1)/io"; }
 
+# measure_cold VALUE_KIB CLIENTS
 # The share from the disk shows whether the reads have really been cold. They
 # are not if the disk is fast enough to serve all keys within one run.
-case_cold() {
-    begin 'estoraje, 1 node'
-    for kib in 4 1024; do
-        start_estoraje 1 second
-        fill $((MIB / kib)) $((kib * KIB))
-        drop_logs
-        before=$(bytes_read)
-        run_wrk cold $((kib == 4 ? 60 : 6)) "$DURATION" 1
-        record "Reads/s, $kib KiB, cold" "$(figure rate)"
-        record "Bytes from the disk per byte served, $kib KiB" \
-            "$(calculate "($(bytes_read) - $before) / $(figure requests) / $value_bytes")"
-    done
-    finish server1 TERM
+measure_cold() {
+    begin 1
+    start_estoraje 1 second
+    fill 1 $((MIB / $1)) $(($1 * KIB))
     drop_logs
-    timed start_nodes 1 1
-    record 'MB/s of a cold restart' "$(calculate "1024 * $MIB / 1e6 / $seconds")"
+    before=$(bytes_read)
+    run_wrk 1 cold "$2" 1
+    record "cold reads/s of $1 KiB" estoraje "$rate"
+    record "bytes from the disk per byte served, $1 KiB" estoraje \
+        "$(calculate "($(bytes_read) - $before) / $(figure requests) / $value_bytes")"
 }
 
-has_sockets() { [ "$(find "/proc/$(pid server1)/fd" -lname 'socket:*' | wc -l)" -gt "$1" ]; }
-
-case_idle() {
-    begin 'estoraje, 1 node'
-    echo 'function delay() return 3600 * 1000 end' >"$dir/idle.lua"
-    for idle in 0 1000 10000; do
-        start_estoraje 1
-        fill 5000 $KIB
-        [ $idle = 0 ] || launch idle prlimit --nofile=$((idle + 100)) \
-            wrk -t 1 -c $idle -d $TIMEOUT -s "$dir/idle.lua" "$urls"
-        wait_for has_sockets $idle
-        measure "Reads/s beside $idle idle connections" read 60
-        has_sockets $idle || fail "the node has closed idle connections"
+case_cold() {
+    for _ in $(seq "$ROUNDS"); do
+        measure_cold 4 60
+        measure_cold 1024 6
+        finish server1 TERM
+        drop_logs
+        timed start_nodes 1
+        record 'MB/s of a cold start' estoraje "$(calculate "1024 * $MIB / 1e6 / $seconds")"
     done
 }
 
-# measure_export_and_import KEYS VALUE_BYTES LABEL
+# measure_export_and_import NODES KEYS VALUE_BYTES LABEL
 measure_export_and_import() {
-    start_estoraje "${size% *}"
-    fill "$1" "$2"
+    begin "$1"
+    start_estoraje "$1"
+    fill 1 "$2" "$3"
     timed http -o /dev/null "$(url 1)/_export"
-    record "$3, export: keys/s" "$(calculate "$keys / $seconds")"
+    record "exported keys/s of $4" estoraje "$(calculate "$keys / $seconds")"
     http -o "$dir/export" "$(url 1)/_export"
 
-    start_estoraje "${size% *}"
+    begin "$1"
+    start_estoraje "$1"
     sync --file-system "$dir"
     timed http -o /dev/null -T "$dir/export" "$(url 1)/_import"
-    record "$3, import: keys/s" "$(calculate "$keys / $seconds")"
+    record "imported keys/s of $4" estoraje "$(calculate "$keys / $seconds")"
     check
 }
 
 case_export() {
-    for size in '1 node' '3 nodes'; do
-        begin "estoraje, $size"
-        measure_export_and_import 100000 $KIB '1 KiB'
-        measure_export_and_import 400 $MIB '1 MiB'
+    for _ in $(seq "$ROUNDS"); do
+        for count in 1 3; do
+            measure_export_and_import $count 100000 $KIB '1 KiB'
+            measure_export_and_import $count 400 $MIB '1 MiB'
+        done
     done
 }
 
-# ---- Many keys. This case also runs only if CASES names it.
-
-has_all_keys() { [ "$(keys_of_node3)" = "$keys" ]; }
-is_repaired() { http "$1/_metrics" | grep -x 'estoraje_unconfirmed_records 0'; }
-memory_kib() { awk '/^VmRSS/ { print $2 }' "/proc/$(pid server1)/status"; }
-repeat() { for _ in $(seq "$ROUNDS"); do "$@"; done; }
-
-catch_up() {
-    start_nodes 3 3
-    wait_for has_all_keys
-}
-
-measure_start() {
-    for n in $(seq "$nodes"); do
-        finish "server$n" TERM
-    done
-    timed start_nodes 1 "$nodes"
-    record 'Seconds to start all nodes' "$seconds"
-    record 'Bytes of memory per key' $((($(memory_kib) - empty_kib) * KIB / keys))
-}
-
-estoraje_keys() {
-    start_estoraje "$1" second
-    empty_kib=$(memory_kib)
-    [ "$1" = 1 ] || finish server3 TERM
-    fill "$KEYS" 100
-    if [ "$1" = 3 ]; then
-        timed catch_up
-        record 'Seconds to catch up with all keys' "$seconds"
-    fi
-
-    sync_mode=always
-    repeat measure_start
-    await_servers 1 "$1" is_repaired
-    repeat measure 'Reads/s among many keys' read 60
-    repeat measure 'Listings/s of ten keys, one client' list 1
-    repeat measure 'Writes/s of new keys' insert 60
-    check
-}
-
-etcd_keys() {
-    start_filled_etcd "$1" "$KEYS" 100
-    repeat measure_grpc 'Reads/s among many keys' read 60
-    repeat measure_grpc 'Listings/s of ten keys, one client' list 1
-    repeat measure 'Writes/s of new keys' etcd_insert 60
-}
-
-# Filling a store takes long, so we do that once, and repeat only the measurements.
-case_keys() {
-    [ "$round" = "$ROUNDS" ] || return 0
-    measure_stores keys
-}
-
-# ---- Check the settings, and run the rounds.
+# ---- Check the settings, and run the cases.
 
 check_ports
 for case_name in $CASES; do
@@ -361,24 +424,12 @@ dir=$(mktemp -d "$DIR/bench.XXXXXX")
 trap clean_up EXIT
 trap 'exit 1' HUP INT PIPE TERM
 
-# A machine's speed drifts, so several runs in a row could all be lucky. Each round
-# therefore starts every store afresh, and runs each workload on it once.
-for round in $(seq "$ROUNDS"); do
-    for case_name in $CASES; do
-        "case_$case_name"
-    done
+for case_name in $CASES; do
+    "case_$case_name"
 done
 
-echo "$(nproc) CPUs ($(grep -Po -m 1 'model name\s*: \K.*' /proc/cpuinfo))," \
-    "$(awk '/^MemTotal/ { printf "%.0f", $2 / 2^20 }' /proc/meminfo) GiB," \
-    "$(uname -sm), $(df --output=fstype "$dir" | tail -n 1);" \
-    "$ROUNDS rounds with runs of $DURATION s"
+[ -e "$dir/results" ] || exit 0
 print_table
 if ! has_h2load; then
     printf '\n%s\n' "etcd's gRPC is left out, because h2load (nghttp2-client) is missing."
-elif grep -q gRPC "$dir/results"; then
-    printf '\n%s\n' 'Over gRPC, all requests of a run are the same, so they use one key or range.'
-fi
-if grep -q killed "$dir/results" && command -v gnuplot >/dev/null; then
-    draw_pause
 fi

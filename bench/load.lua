@@ -44,17 +44,11 @@ local function etcd(op, json) return format("POST", "/v3/kv/" .. op, json) end
 local function etcd_pair(key, ending)
     return ('{"key":"%020d%s","value":"%s"}'):format(key, ending or "", etcd_value)
 end
-local function etcd_get(key) return etcd("range", ('{"key":"%020d"}'):format(key)) end
-local function etcd_put(key) return etcd("put", etcd_pair(key)) end
 local function etcd_insert(key) return etcd("put", etcd_pair(key, suffix())) end
 local function etcd_put_all(keys)
     local puts = {}
     for i, key in ipairs(keys) do puts[i] = '{"request_put":' .. etcd_pair(key) .. "}" end
     return etcd("txn", '{"success":[' .. table.concat(puts, ",") .. "]}"), 1
-end
-
-local function mix(read, write)
-    return function(key) return math.random(2) == 1 and read(key) or write(key) end
 end
 
 local function at_random(make_request)
@@ -136,12 +130,10 @@ local MODES = {
     read = { at_random, get, reads_values = true },
     cold = { scattered, get, reads_values = true },
     write = { at_random, put },
-    mixed = { at_random, mix(get, put) },
     insert = { at_random, insert },
     list = { list },
     fill = { once_each, put_all, 16 },
     check = { check },
-    etcd_mixed = { at_random, mix(etcd_get, etcd_put) },
     etcd_insert = { at_random, etcd_insert },
     etcd_fill = { once_each, etcd_put_all, 128 },
 }

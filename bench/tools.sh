@@ -1,8 +1,8 @@
 # shellcheck shell=sh disable=SC2034,SC2154 # bench.sh shares our variables.
 # The tools with which bench.sh starts servers, runs clients and measures.
 #
-# Server N listens on PORT+N. Each running process has a file NAME.pid in $dir,
-# so that stop_all can always find it.
+# Server N listens on PORT+N, and keeps its data below $dir/serverN. Each running
+# process has a file NAME.pid in $dir, so that stop_all can always find it.
 
 # fail MESSAGE: The signal ends the script even if we are in a subshell.
 fail() {
@@ -11,7 +11,7 @@ fail() {
     exit 1
 }
 
-calculate() { awk "BEGIN { printf \"%.3f\n\", ($1) }"; }
+calculate() { awk "BEGIN { printf \"%.6f\n\", ($1) }"; }
 url() { echo "http://127.0.0.1:$((PORT + $1))"; }
 http() { curl -q --silent --fail --noproxy '*' --max-time "$TIMEOUT" "$@"; }
 pid() { cat "$dir/$1.pid"; }
@@ -54,16 +54,21 @@ wait_for() {
     fail "gave up waiting for: $*"
 }
 
-kill_all() {
-    # shellcheck disable=SC2046 # Each process ID is a separate argument.
-    kill -s KILL $(cat "$dir"/*.pid 2>/dev/null) 2>/dev/null || true
-    wait
-    rm -f "$dir"/*.pid
+# kill_process NAME
+kill_process() {
+    kill -s KILL "$(pid "$1")" 2>/dev/null || true
+    wait "$(pid "$1")" 2>/dev/null || true
+    rm "$dir/$1.pid"
 }
 
 stop_all() {
-    kill_all
-    rm -rf "$dir"/server*
+    # shellcheck disable=SC2046 # Each process ID is a separate argument.
+    kill -s KILL $(cat "$dir"/*.pid 2>/dev/null) 2>/dev/null || true
+    wait
+    for volume in "$dir"/server*; do
+        ! mountpoint -q "$volume" || umount "$volume"
+    done
+    rm -rf "$dir"/*.pid "$dir"/server*
 }
 
 # A second Ctrl-C must not interrupt this.
@@ -86,119 +91,114 @@ check_ports() {
     done
 }
 
-# await_servers FIRST LAST COMMAND: Wait until the command succeeds with each
-# server's URL, and make those the $urls.
+# await_servers COMMAND N...: Wait until the command succeeds with each server's URL.
 await_servers() {
-    urls=$(for n in $(seq "$1" "$2"); do url "$n"; done)
-    for server in $urls; do
-        wait_for "$3" "$server"
+    condition=$1
+    shift
+    for n in "$@"; do
+        wait_for "$condition" "$(url "$n")"
     done
 }
 
 is_healthy() { http "$1/health"; }
 
-# start_etcd MEMBERS: They are the servers from 25 on, and use three ports more
-# for each other. etcd would obey the user's ETCD_* variables, so it gets none.
-# Set $leader to the number of the server that they have elected.
-start_etcd() {
-    members=$(seq 25 $((24 + $1)))
-    peers=$(for n in $members; do echo "$n=$(url $((n + 3)))"; done | paste -s -d ,)
-    for n in $members; do
+# start_members N...: Start a cluster of etcd. Member N uses the port of server N+3
+# for its peers. etcd would obey the user's ETCD_* variables, so it gets none.
+start_members() {
+    peers=$(for n in "$@"; do echo "$n=$(url $((n + 3)))"; done | paste -s -d ,)
+    for n in "$@"; do
         launch "server$n" env -i PATH="$PATH" ETCD_UNSUPPORTED_ARCH=arm64 etcd \
-            --name "$n" --data-dir "$dir/server$n" --initial-cluster "$peers" \
+            --name "$n" --data-dir "$dir/server$n/data" --initial-cluster "$peers" \
             --quota-backend-bytes $((8192 * MIB)) \
             --listen-client-urls "$(url "$n")" \
             --advertise-client-urls "$(url "$n")" \
             --listen-peer-urls "$(url $((n + 3)))" \
             --initial-advertise-peer-urls "$(url $((n + 3)))"
     done
-    await_servers 25 $((24 + $1)) is_healthy
+    await_servers is_healthy "$@"
+}
+
+# start_etcd MEMBERS: Start the etcd that we measure, as the servers from 25 on.
+# Set $members to their numbers, and $leader to the one that they have elected.
+start_etcd() {
+    members=$(seq 25 $((24 + $1)))
+    # shellcheck disable=SC2086 # $members is a list.
+    start_members $members
     for leader in $members; do
         ! http "$(url "$leader")/metrics" | grep -qx 'etcd_server_is_leader 1' || break
     done
 }
 
-# A node is settled when it serves all keys, and says that all $nodes have joined.
+# A node is settled when it serves all keys, and says that all nodes have joined.
 is_settled() {
     [ "$(http "$1/_ready")" = ok ] &&
-        [ "$(http "$1/_cluster_status" | grep -o '"Ready"' | wc -l)" = "$nodes" ]
+        [ "$(http "$1/_cluster_status" | grep -o '"Ready"' | wc -l)" = "$node_count" ]
 }
 
-# start_nodes FIRST LAST: Start these nodes, and wait until all are settled.
+# start_nodes N...: Start these nodes, and wait until they are settled.
 start_nodes() {
-    nodes=$2
-    for n in $(seq "$1" "$2"); do
+    for n in "$@"; do
+        mkdir -p "$dir/server$n"
         # shellcheck disable=SC2086 # $flags is a list.
-        launch "server$n" "$ESTORAJE" -name "node$n" \
-            -dataPath "$dir/server$n" -port $((PORT + n)) -sync "$sync_mode" $flags
+        launch "server$n" "$ESTORAJE" -name "node$n" -port $((PORT + n)) \
+            -dataPath "$dir/server$n/data" -sync "$sync_mode" $flags
     done
-    await_servers 1 "$2" is_settled
+    await_servers is_settled "$@"
 }
 
-# start_estoraje NODES [SYNC]: A single node is standalone.
+# start_estoraje NODES [SYNC]: The nodes are the servers from 1 on, and we set $nodes
+# to their numbers. A single node is standalone. A cluster has an etcd of its own.
 start_estoraje() {
-    stop_all
+    node_count=$1
+    nodes=$(seq "$1")
     sync_mode=${2:-always}
     flags=
     if [ "$1" -gt 1 ]; then
-        start_etcd 1
-        flags="-etcd $urls"
+        start_members 21
+        flags="-etcd $(url 21)"
     fi
-    start_nodes 1 "$1"
+    # shellcheck disable=SC2086 # $nodes is a list.
+    start_nodes $nodes
 }
 
-# ---- Load. It goes to the $urls, and uses $keys keys with $value_bytes each.
+# ---- Load. It uses $keys keys with values of $value_bytes each.
 
-# run_wrk MODE CONNECTIONS SECONDS THREADS
+# run_wrk SERVERS MODE CONNECTIONS THREADS [SECONDS]: Set $rate to the result.
 # wrk runs in the background, so that we act on a signal at once.
 run_wrk() {
+    urls=$(for n in $1; do url "$n"; done)
     # shellcheck disable=SC2086 # $urls is a list.
-    launch wrk wrk -c "$2" -d "$3" -t "$4" --timeout 30 -s bench/load.lua \
-        "${urls%%[[:space:]]*}" -- "$1" "$keys" "$value_bytes" $urls
+    launch wrk wrk -c "$3" -t "$4" -d "${5:-1}" --timeout 30 -s bench/load.lua \
+        "${urls%%[[:space:]]*}" -- "$2" "$keys" "$value_bytes" $urls
     finish wrk
+    rate=$(figure rate)
 }
-
-# fill KEYS VALUE_BYTES [MODE_PREFIX]
-# Write all keys, and do not leave the disk busy with them.
-fill() {
-    keys=$1
-    value_bytes=$2
-    connections=$((value_bytes > 4096 ? 4 : 256))
-    [ "${3-}" != etcd_ ] || connections=8 # Each request has many keys.
-    run_wrk "${3-}fill" $connections "$TIMEOUT" 1
-    sync --file-system "$dir"
-}
-
-# start_filled_etcd MEMBERS KEYS VALUE_BYTES
-# Our large transactions leave etcd's reads much slower, until it is restarted.
-start_filled_etcd() {
-    start_etcd "$1"
-    fill "$2" "$3" etcd_
-    for n in $members; do
-        wait_for revision "$n" # This read waits until the member has all keys.
-    done
-    sleep 1 # etcd commits them to its database within 100 ms.
-    kill_all
-    start_etcd "$1"
-}
-
-# Compare every byte of the responses for a second.
-check() { run_wrk check 12 1 12; }
 
 # figure NAME: Print a result of the latest run of wrk. See load.lua.
 figure() { sed -n "s/^$1: //p" "$dir/wrk.out"; }
 
-# measure ROW MODE CONNECTIONS [SECONDS [THREADS]]: Run wrk once, and record the rate.
+# load SERVERS MODE CLIENTS
 # A thread of wrk talks to only one server, and all threads have equally many
 # connections. Three threads therefore load one or three servers evenly.
-measure() {
-    run_wrk "$2" "$3" "${4:-$DURATION}" "${5:-$(($3 == 1 ? 1 : 3))}"
-    record "$1" "$(figure rate)"
+load() { run_wrk "$1" "$2" "$3" $(($3 == 1 ? 1 : 3)); }
+
+# fill NODE KEYS VALUE_BYTES: Write all keys, and do not leave the disk busy with them.
+fill() {
+    keys=$2
+    value_bytes=$3
+    run_wrk "$1" fill $((value_bytes > 4096 ? 4 : 256)) 1 "$TIMEOUT"
+    sync --file-system "$dir"
 }
+
+# Write all keys to etcd, in large transactions.
+fill_etcd() { run_wrk "$leader" etcd_fill 8 1 "$TIMEOUT"; }
+
+# Compare every byte of estoraje's responses for a second.
+check() { run_wrk "$nodes" check 12 12; }
 
 # Remove the nodes' logs from the page cache. They must have been synced.
 drop_logs() {
-    for log in "$dir"/server*/*.log; do
+    for log in "$dir"/server*/data/*.log; do
         dd if="$log" iflag=nocache count=0 status=none
     done
 }
@@ -255,18 +255,17 @@ revision() {
         grep -Po '"revision": *"\K\d+'
 }
 
-# measure_grpc ROW MODE CLIENTS
+# run_grpc MODE CLIENTS: Load etcd for a second, and set $rate to the result.
 # The clients of a member share one connection, and a single client asks the leader.
 # An error has status 200 too, but it has no body and leaves the revision as it is.
-measure_grpc() {
-    has_h2load || return 0
-    prepare_grpc "$2"
+run_grpc() {
+    prepare_grpc "$1"
     targets=$members
-    [ "$3" != 1 ] || targets=$leader
+    [ "$2" != 1 ] || targets=$leader
     old_revision=$(revision "$leader") || fail "the leader of etcd does not respond"
     for n in $targets; do
-        launch "h2load$n" h2load -c 1 -m $(($3 / $(echo "$targets" | wc -w))) \
-            -D "$DURATION" -d "$dir/request" -H 'content-type: application/grpc' \
+        launch "h2load$n" h2load -c 1 -m $(($2 / $(echo "$targets" | wc -w))) \
+            -D 1 -d "$dir/request" -H 'content-type: application/grpc' \
             -H 'te: trailers' "$(url "$n")/etcdserverpb.KV/$method"
     done
 
@@ -283,7 +282,7 @@ measure_grpc() {
     done
     [ $total -gt 0 ] || fail "no response came from etcd"
     stored=$((new_revision - old_revision))
-    [ "$2" != write ] || [ $stored -ge $total ] ||
+    [ "$1" != write ] || [ $stored -ge $total ] ||
         fail "etcd has stored only $stored of $total writes"
-    record "$1" "$(calculate "$total / $DURATION")" gRPC
+    rate=$total
 }

@@ -13,10 +13,25 @@ kill -CONT "$(cat data/node3.pid)"
 run make stop
 
 step "make bench, with a variable that etcd would obey"
-export ETCD_NAME=other
-run make -s bench ROUNDS=1 DURATION=1
-run make -s bench ROUNDS=1 DURATION=1 CASES=keys KEYS=1000
+export ETCD_NAME=other PAIRS=1 ROUNDS=1
+run sh -c 'make -s bench >/run/table'
+run make -s bench CASES=keys KEYS=1000
 run all_have_stopped
+
+# With one pair, a row's ratio must follow from its two figures, but for rounding.
+step "A ratio is above 1 if estoraje has the higher rate, or the lower latency"
+cat >/run/ratios.awk <<'AWK'
+$5 + 0 > 0 {
+    expected = $2 ~ / in ms/ ? $4 / $3 : $3 / $4
+    if ($5 > 0.95 * expected && $5 < 1.05 * expected) right++
+}
+END { print right }
+AWK
+run prints 12 awk -F '|' -f /run/ratios.awk /run/table
+
+step "Without root, the case volumes says why it cannot run"
+run prints 'cannot create a slow disk: only root may mount one' \
+    unshare --map-user=1 --map-group=1 sh -c 'make -s bench CASES=volumes 2>&1'
 
 step "The benchmark fails if etcd responds to gRPC with errors, which have status 200"
 cat >/run/h2load <<END
@@ -24,7 +39,7 @@ cat >/run/h2load <<END
 exec '$(command -v h2load)' "\${@/%\$BROKEN_METHOD/Unknown}"
 END
 install /run/h2load /run/bin
-export CASES=requests STORES=etcd ROUNDS=1 DURATION=1
+export CASES=large
 run sh -c 'BROKEN_METHOD=Range make bench 2>&1 | grep "has sent only 0 bytes"'
 run sh -c 'BROKEN_METHOD=Put make bench 2>&1 | grep "has stored only 0 of"'
 run all_have_stopped
