@@ -48,7 +48,11 @@ for name in $names; do
         -fsanitize=shift -fno-sanitize-recover || exit 1
     story=$(grep -lx "> without $name" test/stories/*.txt | head -n 1)
     [ -z "$story" ] || test/sim/story.sh "$1" print "$story" >/dev/null || story=
-    RUNS=${RUNS:-3000} FAILURES=1 "$1" "$directory/server.so" >"$directory/output" 2>&1
+    case $name in
+    clean-slate | skipped-epoch) runs=0 ;; # Only their stories find these two.
+    *) runs=${RUNS:-3000} ;;
+    esac
+    RUNS=$runs FAILURES=1 "$1" "$directory/server.so" >"$directory/output" 2>&1
 
     # A crash would show nothing about the simulation's checks, unless it is
     # UBSan that has ended the run.
@@ -56,6 +60,7 @@ for name in $names; do
     ! grep -q 'runtime error' "$directory/output" ||
         verdict="$(grep -o '^SEED=[0-9]*' "$directory/output"): undefined behaviour"
     [ -n "$story$verdict" ] || missed=$((missed + 1))
+    [ "$runs" != 0 ] || verdict=skipped
     printf '%-21s %-5.2s %.52s\n' "$name" "${story##*/}" "${verdict:-not found}"
 done
 echo "$(($(echo "$names" | wc -w) - missed)) caught, $missed missed"
