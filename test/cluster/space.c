@@ -138,9 +138,9 @@ TEST_CASE(two_full_disks_refuse_writes_until_keys_are_deleted) {
     expect_read(c, "/refused", NULL);
 }
 
-/* These writes get 504, and reach only node a. The others then have no room for
- * them, not even for a tombstone of a key that they lack. */
-TEST_CASE(full_cluster_is_read_and_exported_despite_failed_writes) {
+/* These writes get 504, and reach only node a, or only node b. The others then
+ * have no room for them, not even for a tombstone of a key that they lack. */
+TEST_CASE(full_cluster_is_read_exported_and_joined_despite_failed_writes) {
     cluster_start_on_small_disks("abc");
     put(a, "/replaced", "kept-1");
     put(a, "/expired", "kept-2");
@@ -151,6 +151,16 @@ TEST_CASE(full_cluster_is_read_and_exported_despite_failed_writes) {
     http_expect(a, "PUT /expired", "TTL: 1\r\n", "failed", 504);
     http_expect(a, "PUT /new", "", "failed", 504);
     http_expect(a, "DELETE /unknown", "", NULL, 504);
+
+    /* Node a must not repair its records while b has room. */
+    node_fault(a, "no-space", true);
+    cluster_signal("a", SIGSTOP);
+    await_unreachable(b, 1);
+    node_fault(b, "no-space", false);
+    http_expect_many(b, "PUT /only-on-b", "failed", 8, 504);
+    node_fault(b, "no-space", true);
+    cluster_signal("a", SIGCONT);
+    cluster_settle();
     for (char name = 'a'; name <= 'c'; name++) {
         disk_fill(node_named(name), 2);
         node_fault(node_named(name), "no-space", false);
@@ -170,6 +180,10 @@ TEST_CASE(full_cluster_is_read_and_exported_despite_failed_writes) {
     /* A read that always asked a again before c had replied would never end. */
     node_fault(c, "starved", true);
     expect_read(b, "/expired", "kept-2");
+    node_fault(c, "starved", false);
+
+    /* A move needs a or b, whose failed writes can never reach a majority. */
+    cluster_add("d");
 }
 
 /* The old nodes are full, so the move can end only if it sends them no value.

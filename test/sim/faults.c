@@ -153,26 +153,6 @@ static void fill_disk(struct fault f) {
     f.m->disk.room = (size_t)PICK(0, 300, 10 << 20, 50 << 20);
 }
 
-/* Fill the disks of all other nodes, and overwrite a value before those nodes
- * notice. The new value may then lie on one replica, and expire there. */
-static void fill_others(struct fault f) {
-    struct operation put = {.key = TTL_KEY, PUT, .value_len = VALUE_MAX};
-    int64_t until = MIN(now + 4 * SECOND, settings.faults_until);
-
-    client_request(f.m, put, NULL, SECOND);
-    FOR_EACH_MACHINE(m) {
-        m->disk.full_until = m != f.m ? until : 0;
-        m->disk.room = 0;
-    }
-    put.ttl = 1;
-
-    /* If the padding of the logs has taken the value, the fault ends now. */
-    if (client_request(f.m, put, NULL, SECOND)->status == 504)
-        sleep_for(MAX(until - now, 0));
-    FOR_EACH_MACHINE(m)
-        m->disk.full_until = 0;
-}
-
 /* Most runs lose only one disk, because a second loss may need accept-loss. */
 static bool may_lose_data(void) {
     return loss_count == 0 || is_calm() || one_in(12);
@@ -270,6 +250,30 @@ static void remove_node(struct fault f) {
             staying_count++;
     if (staying_count >= (is_calm() || !one_in(4) ? 3 : 1))
         remove_at(index, !is_calm() && one_in(3));
+}
+
+/* Fill the disks of all other nodes, and overwrite a value before those nodes
+ * notice. The new value may then lie on one replica. It either expires there,
+ * or has to be handed over when a node joins or leaves. */
+static void fill_others(struct fault f) {
+    struct operation put = {.key = TTL_KEY, PUT, .value_len = VALUE_MAX};
+    int64_t until = MIN(now + 4 * SECOND, settings.faults_until);
+
+    client_request(f.m, put, NULL, SECOND);
+    FOR_EACH_MACHINE(m) {
+        m->disk.full_until = m != f.m ? until : 0;
+        m->disk.room = 0;
+    }
+    put.ttl = random_below(2);
+
+    /* If the padding of the logs has taken the value, the fault ends now. */
+    if (client_request(f.m, put, NULL, SECOND)->status == 504) {
+        if (put.ttl == 0)
+            (one_in(3) ? remove_node : add_node)(f);
+        sleep_for(MAX(until - now, 0));
+    }
+    FOR_EACH_MACHINE(m)
+        m->disk.full_until = 0;
 }
 
 /* Take a node down, let partitions move away while the clocks leap, and then
