@@ -180,6 +180,8 @@ TEST_CASE(queries_forms_encodings_conditions_and_web_pages_cannot_write) {
           {"POST /_import/", "", 400, "2"},
           {"PUT /_import/backup", "", 400, "2"},
           {"PUT //_import/backup", "", 400, "2"},
+          {"DELETE //_nodes/delete/d", "", 400, NULL, "one slash"},
+          {"PUT ///_nodes/d", "", 400, "2"},
           {"GET /?list", "", 200, "key\n"},
           {"POST /key", gzip, 415, "2"},
           {"PUT /key", "Content-Range: bytes 1-1/2\r\n", 400, "2"},
@@ -275,6 +277,17 @@ TEST_CASE(listing_decodes_and_checks_its_parameters_and_encodes_its_keys) {
           {"GET /?list&limit=1&limit=1", "", 400},
           {"GET /?list&sizes&sizes", "", 400},
           {"GET /?list&list", "", 400},
+
+          /* These lines are the keys themselves, and so are in their order. */
+          {"PUT /user:1:name", "", 200, "1"},
+          {"PUT /user:10:a@b=c,d", "", 200, "2"},
+          {"GET /?list&prefix=u", "", 200, "user:10:a@b=c,d\nuser:1:name\n"},
+          {"GET /?list&after=user:10:a@b=c,d", "", 200, "user:1:name\n"},
+
+          /* A line is encoded already, and goes into `after` as it is. */
+          {"PUT /a%20b", "", 200, "1"},
+          {"PUT /a%20c", "", 200, "2"},
+          {"GET /?list&after=a%20b&limit=1", "", 200, "a%20c\n"},
 
           /* In a URL, these two keys would stand for directories. */
           {"PUT /%2E", "", 200, "1"},

@@ -30,9 +30,11 @@ backup_fails() {
 
 step "The command line"
 run sh -c '.ops/estoraje-backup -help | grep Usage'
-for arguments in '' $out "-x $out 10.0.0.1:8000" "'' 10.0.0.1:8000"; do
-    enter e "estoraje-backup $arguments" 2>/dev/null
+for arguments in '' $out "-ume:secret $out 10.0.0.1:8000" "'' 10.0.0.1:8000" \
+    "http://me:secret@10.0.0.1:8000 $out"; do
+    enter e "estoraje-backup $arguments" 2>/run/reason
     run prints 2 echo $?
+    run sh -c '! grep secret /run/reason'
 done
 
 # Even a good URL before the bad one makes no backup.
@@ -70,6 +72,7 @@ back_up="estoraje-backup $out 10.0.0.1:8000"
 backup_fails 'not a whole export' "estoraje-backup $out '[::1]:8100/cut'"
 run curl -gf -T $backup '[::1]:8100/stored/_export'
 backup_fails 'value of a key' "estoraje-backup $out '[::1]:8100/stored'"
+backup_fails '^no backup: 10.0.0.1:1: Failed' "estoraje-backup $out http://me:secret@10.0.0.1:1"
 backup_fails 'No such file' 'estoraje-backup /var/missing 10.0.0.1:8000'
 run mount --options-mode ignore -o remount,size=4k $out
 backup_fails 'No space left' "$back_up"
