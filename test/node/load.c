@@ -436,8 +436,8 @@ TEST_CASE(too_many_clients_do_no_harm) {
     WAIT_UNTIL(http_status(node, "GET /_health", NULL) == 200);
     http_send(early, "DELETE /key", "", NULL, 0);
 
-    /* The padding of all logs takes up to 2 MiB. */
-    WAIT_UNTIL(shell("[ $(cat a/*.log | wc -c) -lt %zu ]", 3 * MIB) == 0);
+    /* The padding of all logs takes up to 8 MiB. */
+    WAIT_UNTIL(shell("[ $(cat a/*.log | wc -c) -lt %zu ]", 9 * MIB) == 0);
 
     for (size_t i = 0; i < COUNT(clients); i++)
         fclose(clients[i]);

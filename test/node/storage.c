@@ -59,12 +59,12 @@ TEST_CASE(restart_keeps_etag_type_and_deletes) {
 
 /* The records add up to a little over three times the padding. */
 TEST_CASE(small_writes_overwrite_padding_and_a_stop_cuts_it_off) {
-    static const char zeros[64 * 1024];
+    static const char zeros[256 * 1024];
     struct node *node = node_with_a_key("");
     size_t size, old_size = 0, size_count = 0;
 
     for (int i = 0; i < 200; i++, old_size = size) {
-        put(node, "/key", repeated('v', 1000));
+        put(node, "/key", repeated('v', 4000));
         char *bytes = file_read(path, &size);
         size_t padding_bytes = size - strlen(bytes);
         assert_in_range(padding_bytes, 0, sizeof zeros);
@@ -119,7 +119,7 @@ TEST_CASE(torn_write_is_discarded) {
 /* Of two records that overwrite padding, only the second reaches the disk. A
  * later write fills the hole exactly, and is too large to get new padding. */
 TEST_CASE(record_behind_a_hole_never_comes_back) {
-    const char *value = repeated('v', 20000);
+    const char *value = repeated('v', 40000);
     struct node *node = node_with_a_key("");
     char *before = file_read(path, NULL);
 
@@ -470,7 +470,7 @@ static char *thin_disk_create(struct node *node, const char *mkfs) {
 static char *put_whole_blocks(const struct node *node, char byte) {
     enum { RECORD_OVERHEAD = 67 };
     size_t excess = (records_end() + RECORD_OVERHEAD) % BLOCK_BYTES;
-    char *value = repeated(byte, 4 * BLOCK_BYTES - excess);
+    char *value = repeated(byte, 10 * BLOCK_BYTES - excess);
     size_t size;
 
     put(node, "/key", value);
@@ -593,4 +593,25 @@ TEST_CASE(sync_second_acknowledges_first_and_syncs_later) {
     put(node, "/key", "1");
     expect_read(node, "/key", "1");
     WAIT_UNTIL(access("a.hanging-sync.met", F_OK) == 0);
+}
+
+/* Only some logs sync at a time. These keys are in almost all logs, and each
+ * log gets new writes before its sync has ended. */
+TEST_CASE(no_log_is_starved_while_others_keep_syncing) {
+    struct node *node = node_run_without_timeouts("");
+    FILE *writers[100];
+
+    node_fault(node, "slow-sync", true);
+    for (size_t i = 0; i < COUNT(writers); i++)
+        writers[i] = http_start(node, text("PUT /%zu", i), "", "1");
+
+    int64_t give_up_at = now_ms() + PATIENCE_MS;
+    for (size_t i = 0; i < COUNT(writers); i++) {
+        while (!http_has_input(writers[i], 1000)) {
+            EXPECT(now_ms() < give_up_at, "the log of key %zu starves", i);
+            for (size_t j = 0; j < COUNT(writers); j++)
+                fclose(http_start(node, text("PUT /%zu", j), "", "2"));
+        }
+        assert_int_equal(http_finish(writers[i]).status, 200);
+    }
 }
