@@ -3,6 +3,8 @@
  */
 #include "../support/harness.h"
 
+#include "../../ring.h"
+
 /* Return the size of all files in the directory of node "a". */
 static size_t directory_bytes(void) {
     /* du fails if a file vanishes under it, but still prints the sum. */
@@ -80,6 +82,33 @@ TEST_CASE(reserve_is_kept_for_deletes_and_compaction) {
     expect_read(node, "/?list", "key\n");
     assert_int_equal(node_logged(node, "full"), 1);
     MUST("tail -n 1 a.log | grep -q room");
+}
+
+/* Three large writes to one log find room in their QUERY, whose replies wait
+ * for the sync of small ones. All three would leave no room for both a copy of
+ * that log and tombstones. */
+TEST_CASE(writes_that_arrive_together_leave_room_for_a_compaction) {
+    struct node *node = node_new("a");
+    FILE *writers[3];
+
+    disk_create(node, 98);
+    node_fault(node, "stopped-clock", true);
+    node_start(node);
+    node_fault(node, "hanging-sync", true);
+    for (size_t i = 0, count = 0; count < COUNT(writers); i++) {
+        char *key = text("%zu", i), *line = text("PUT /%s", key);
+
+        if (ring_hash(0, key, strlen(key)) % PARTITIONS != 0)
+            continue;
+        http_start(node, line, "", "small");
+        writers[count++] = http_start(node, line, "", repeated('v', 16 * MIB));
+    }
+    WAIT_UNTIL(node_statistic(node, "io", "rchar:") > 48 * MIB);
+    sleep_ms(300);
+    node_fault(node, "hanging-sync", false);
+    for (size_t i = 0; i < COUNT(writers); i++)
+        http_finish(writers[i]);
+    assert_in_range(node_metric(node, "live_bytes"), 16 * MIB, 47 * MIB);
 }
 
 /* Twice the live data would not fit beside the reserve. */
