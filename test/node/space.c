@@ -27,7 +27,7 @@ TEST_CASE(log_of_a_hot_key_is_compacted_and_keeps_its_other_keys) {
         process_start("exec curl -s -T value '127.0.0.1:%d/hot?[1-9999999]'",
                       node->port);
     WAIT_UNTIL(node_statistic(node, "io", "wchar:") > 30 * MIB);
-    WAIT_UNTIL(directory_bytes() < 3 * MIB);
+    WAIT_UNTIL(directory_bytes() < 10 * MIB); /* 8 MiB may be padding. */
 
     for (int start = 0; start < 2; start++) {
         expect_read(node, "/hot", value);

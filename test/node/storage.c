@@ -462,7 +462,8 @@ static char *thin_disk_create(struct node *node, const char *mkfs) {
 #define BLOCK_BYTES 4096
 
 /* Write a value whose record ends with a block, and that is too large to get
- * padding. Return that value.
+ * padding. Return that value. ext4 would scatter a smaller file, and become
+ * read-only if it failed to write the block that lists the pieces.
  *
  * The next record then begins in a block that the pool does not have yet, and
  * is sure to fail while the pool is full. If its beginning fitted, some kernels
@@ -470,7 +471,7 @@ static char *thin_disk_create(struct node *node, const char *mkfs) {
 static char *put_whole_blocks(const struct node *node, char byte) {
     enum { RECORD_OVERHEAD = 67 };
     size_t excess = (records_end() + RECORD_OVERHEAD) % BLOCK_BYTES;
-    char *value = repeated(byte, 10 * BLOCK_BYTES - excess);
+    char *value = repeated(byte, 16 * BLOCK_BYTES - excess);
     size_t size;
 
     put(node, "/key", value);
