@@ -50,7 +50,9 @@ must "$project/build/slowdisk" "$image" "${DISK_LATENCY_MS:-1}" \
     "${DISK_OPERATIONS:-16000}" "${DISK_RATE:-60}"
 
 # Without noinit_itable, ext4 would write its inode tables in the background.
-must mount -t ext4 -o loop,noinit_itable "$image" "$1"
+# nobarrier makes flushes free. The loop device would hand each to a kernel thread,
+# which takes the servers' cores, and so handicaps the server that syncs more often.
+must mount -t ext4 -o loop,noinit_itable,nobarrier "$image" "$1"
 
 # Without direct I/O, the loop device would pass on one request at a time, and
 # the kernel would answer reads from its cache of the image.
