@@ -269,7 +269,7 @@ TEST_CASE(slow_disk_cannot_keep_a_node_from_stopping) {
     node_start(node);
     node_fault(node, "slow-sync", true);
     http_expect_many(node, "PUT /", "1", 200, 200);
-    expect_stop_within(node, 2 * STOP_MS);
+    expect_stop_within(node, STOP_MS);
 }
 
 TEST_CASE(recovering_node_does_not_listen_and_can_be_stopped) {
