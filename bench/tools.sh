@@ -66,7 +66,7 @@ stop_all() {
     kill -s KILL $(cat "$dir"/*.pid 2>/dev/null) 2>/dev/null || true
     wait
     for volume in "$dir"/server*; do
-        ! mountpoint -q "$volume" || umount "$volume"
+        ! mountpoint -q "$volume" || umount --lazy "$volume"
     done
     rm -rf "$dir"/*.pid "$dir"/server*
 }
