@@ -19,7 +19,7 @@
 #define DOWN_MS   15000 /* A node stays killed, frozen or stopped so long. */
 #define SETTLE_MS (20 * MINUTE_MS)
 
-/* This limit is from the README. */
+/* We promise that a tombstone goes within this time. */
 #define TOMBSTONE_MS (10 * MINUTE_MS)
 
 /* ---- The data */
