@@ -116,6 +116,24 @@ TEST_CASE(one_full_disk_goes_unnoticed) {
     assert_int_equal(node_logged(c, "room"), 1);
 }
 
+/* Node c has missed the values, which fit into half of its reserve. Without a,
+ * a read needs c to take them, and a write has no chance. */
+TEST_CASE(nothing_waits_for_the_room_of_a_node_that_is_down) {
+    struct batch missed = {"/missed/", 8, MIB};
+
+    cluster_start_on_small_disks("abc");
+    disk_fill(c, 20);
+    batch_put(a, missed);
+    disk_leave(c, 48);
+    node_kill(a);
+    batch_expect(b, missed);
+
+    WAIT_UNTIL(node_logged(b, "is down") > 0);
+    FILE *writer = http_start(b, "PUT /refused", "", "value");
+    assert_true(http_has_input(writer, 4 * MOMENT_MS));
+    assert_int_equal(http_finish(writer).status, 503);
+}
+
 /* The client fills the disks itself, so deletes can free them. */
 TEST_CASE(two_full_disks_refuse_writes_until_keys_are_deleted) {
     enum { VALUES = 20 };
