@@ -156,11 +156,15 @@ TEST_CASE(paths_of_exports_and_imports_are_not_keys) {
     put(node, "/_export/1", "1");
     put(node, "/_imports", "1");
 
-    /* A PUT of this key is refused, but an earlier version has allowed it. */
-    expect_import(node, FILE_OF(record("_import/1", "1")), 200, 1);
+    /* A PUT of these keys is refused, but an earlier version allowed it. */
+    expect_import(node,
+                  FILE_OF(record("_import/1", "1"), record("/_nodes/x", "1")),
+                  200, 2);
     expect_read(node, "/_import/1", "1");
-    expect_exported(http(node, "GET /_export", "", NULL), 3);
+    expect_exported(http(node, "GET /_export", "", NULL), 4);
     put(node, "/_import/1", NULL);
+    put(node, "//_nodes/x", NULL);
+    expect_read(node, "//_nodes/x", NULL);
 }
 
 /* The file's versions are older than those of the node. */
@@ -190,7 +194,7 @@ TEST_CASE(import_merges_with_new_versions_and_skips_what_has_expired) {
 
 /* ---- Bad files */
 
-TEST_CASE(query_or_file_of_another_kind_changes_nothing) {
+TEST_CASE(query_ttl_or_file_of_another_kind_changes_nothing) {
     struct node *node = node_run("");
     char *key = record("key", "1");
     const char *const bodies[] = {"",
@@ -201,6 +205,8 @@ TEST_CASE(query_or_file_of_another_kind_changes_nothing) {
                                   text("estoraje export 2\n%s", key)};
 
     expect_imported(http(node, "PUT /_import?prefix=photos/", "", FILE_OF(key)),
+                    400, 0);
+    expect_imported(http(node, "PUT /_import", "TTL: 60\r\n", FILE_OF(key)),
                     400, 0);
     for (size_t i = 0; i < COUNT(bodies); i++) {
         struct response response = http(node, "PUT /_import", "", bodies[i]);

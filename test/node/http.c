@@ -90,6 +90,7 @@ TEST_CASE(malformed_request_lines_are_rejected) {
     EXPECT_REJECTED(400,
         "garbage\r\n\r\n",
         "GET /key\r\n\r\n",
+        "G(T /key" VERSION "\r\n",
         "GET /key http/1.1\r\nHost: h\r\n\r\n",
         "GET /key HTTP/1.10\r\nHost: h\r\n\r\n",
         "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
