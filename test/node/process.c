@@ -125,6 +125,11 @@ TEST_CASE(address_or_directory_that_is_unusable_is_named) {
     expect_refusal(node, "-dataPath a-file/data", 1, "a-file/data");
     MUST("mkdir loop && ln -s view loop/view");
     expect_refusal(node, "-dataPath loop", 1, "cannot find loop/view");
+    MUST("mkdir shared && echo mine | tee shared/id >shared/new");
+    expect_refusal(node, "-dataPath shared", 1, "move the file id away");
+    MUST("rm shared/id");
+    node_start(node);
+    assert_string_equal(file_read("shared/new", NULL), "mine\n");
     put(first, "/key", "1");
 }
 
