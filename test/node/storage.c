@@ -354,7 +354,7 @@ TEST_CASE(salvage_counts_what_is_cut_off_and_undoes_no_intact_write) {
         node_logged(node, text("all but %zu ", end - records_end())), 1);
 }
 
-TEST_CASE(salvage_survives_a_full_disk_and_a_kill_at_any_step) {
+TEST_CASE(salvage_survives_a_bad_disk_and_a_kill_at_any_step) {
     struct node *node = node_with_a_key("");
     const char *last_record = output("sed -n 4,5p %s", path);
 
@@ -377,6 +377,13 @@ TEST_CASE(salvage_survives_a_full_disk_and_a_kill_at_any_step) {
         node->prefix = "";
         expect_salvage(node, last_record);
     }
+
+    /* Without an intact record, the first write to the copy is its header. */
+    directory_copy("before", "a");
+    MUST("sed -i 2,9d %s", path);
+    node_fault(node, "failing-write", true);
+    node_spawn(node);
+    expect_exit(node, 1, ".salvage: ");
 }
 
 /* ---- A faulty disk */
@@ -572,7 +579,7 @@ TEST_CASE(file_system_that_cannot_sync_a_directory_is_refused) {
 
     node_fault(node, "no-directory-sync", true);
     node_spawn(node);
-    expect_exit(node, 1, strerror(EINVAL));
+    expect_exit(node, 1, "this file system will not do");
 }
 
 /* By default, SIGXFSZ would end the process without a word. */
