@@ -31,7 +31,8 @@ backup_fails() {
 step "The command line"
 run sh -c '.ops/estoraje-backup -help | grep Usage'
 for arguments in '' $out "-ume:secret $out 10.0.0.1:8000" "'' 10.0.0.1:8000" \
-    "http://me:secret@10.0.0.1:8000 $out"; do
+    "http://me:secret@10.0.0.1:8000 $out" "me:secret@10.0.0.1:8000 $out" \
+    "$out me:a@secret/b@10.0.0.1:8000"; do
     enter e "estoraje-backup $arguments" 2>/run/reason
     run prints 2 echo $?
     run sh -c '! grep secret /run/reason'
