@@ -33,6 +33,10 @@ step "Without root, the case volumes says why it cannot run"
 run prints 'cannot create a slow disk: only root may mount one' \
     unshare --map-user=1 --map-group=1 sh -c 'make -s bench CASES=volumes 2>&1'
 
+step "The benchmark names a full disk"
+mkdir /run/small && mount -t tmpfs -o size=200m none /run/small
+run sh -c 'make bench CASES=large DIR=/run/small 2>&1 | grep "disk of /run/small is full"'
+
 step "The benchmark fails if etcd responds to gRPC with errors, which have status 200"
 cat >/run/h2load <<END
 #!/bin/bash
