@@ -7,7 +7,8 @@
 #   CASES     the functions case_* to run; 'requests large pause'
 #   ESTORAJE  the executable to measure
 #   PAIRS     how many pairs of runs a ratio comes from; 9
-#   ROUNDS    how often a figure without a ratio is measured; 3
+#   ROUNDS    how often a long run or a figure without a ratio is measured; 3
+#   LONG_RUN  the seconds of a run in the case "sustained"; 30
 #   KEYS      how many keys the case "keys" stores; 1000000
 #   PORT      the servers use the 30 ports after this one; 21000
 #   DIR       where the servers keep their data. The default is build/, because
@@ -17,7 +18,7 @@ export LC_ALL=C
 cd "$(dirname "$0")/.."
 
 : "${CASES:=requests large pause}" "${ESTORAJE:=./estoraje}" "${PAIRS:=9}"
-: "${ROUNDS:=3}" "${KEYS:=1000000}" "${PORT:=21000}" "${DIR:=build}"
+: "${ROUNDS:=3}" "${LONG_RUN:=30}" "${KEYS:=1000000}" "${PORT:=21000}" "${DIR:=build}"
 TIMEOUT=600 # We give up on a step after so many seconds.
 KIB=1024
 MIB=1048576
@@ -64,7 +65,7 @@ print_table() {
     echo "$(nproc) CPUs ($(grep -Po -m 1 'model name\s*: \K.*' /proc/cpuinfo))," \
         "$(awk '/^MemTotal/ { printf "%.0f", $2 / 2^20 }' /proc/meminfo) GiB," \
         "$(uname -sm), $(df --output=fstype "$dir" | tail -n 1);" \
-        "$(etcd --version | head -n 1); $PAIRS pairs"
+        "$(etcd --version | head -n 1); $PAIRS pairs, $ROUNDS rounds"
     printf '\n| Median (range) |'
     distinct 2 | sed 's/.*/ & |/' | tr -d '\n'
     printf '\n| --- |%s\n' "$(distinct 2 | sed 's/.*/ ---: |/' | tr -d '\n')"
@@ -79,7 +80,7 @@ print_table() {
 
 # ---- Pairs. The machine's speed drifts, but two runs in a row see much the same.
 
-# Each of these takes MODE and CLIENTS, and sets $rate from a run of one second.
+# Each of these takes MODE and CLIENTS, and sets $rate from one run.
 # Without h2load, etcd has no rate over gRPC.
 run_estoraje() { load "$nodes" "$1" "$2"; }
 run_etcd() {
@@ -228,7 +229,67 @@ draw_pause() {
     echo 'The chart of the pauses is in build/pause.svg.' >&2
 }
 
-# ---- Slow volumes. This case and the later ones run only if CASES names them.
+# ---- Sustained load. This case and the later ones run only if CASES names them.
+# Only one store is alive at a time, so each pays for its own background work.
+
+# record_run STORE MODE PERCENTILE MAXIMUM
+record_run() {
+    record "sustained ${2}s/s" "$1" "$rate"
+    record "99th percentile of those ${2}s in ms" "$1" "$3"
+    record "maximum of those ${2}s in ms" "$1" "$4"
+}
+
+sustain_estoraje() {
+    start_estoraje 3
+    fill 1 5000 $KIB
+    for mode in read write; do
+        run_estoraje $mode 60
+        record_run estoraje $mode "$(figure '99th percentile in ms')" \
+            "$(figure 'maximum in ms')"
+    done
+    check
+}
+
+# A client sends nothing while it waits, so a stall delays only a few requests. For
+# each slow request, wrk adds those that its client would have sent meanwhile, at
+# the mean interval. We do the same with h2load's log, which is in microseconds.
+sustain_etcd() {
+    start_etcd 3
+    keys=1
+    value_bytes=$KIB
+    fill_etcd
+    for mode in read write; do
+        run_grpc $mode 60 "$dir/log"
+        awk -v interval="$(calculate "60 * 1e6 / $rate")" '
+            { us = $3; do print us / 1000; while ((us -= interval) > interval) }
+        ' "$dir"/log.* | sort -n >"$dir/times"
+        rank=$(($(wc -l <"$dir/times") * 99 / 100))
+        record_run etcd $mode "$(sed -n ${rank}p "$dir/times")" "$(tail -n 1 "$dir/times")"
+        rm "$dir"/log.*
+    done
+}
+
+# latest ROW COLUMN: Print the figure that was recorded last.
+latest() { grep -F "$1|$2|" "$dir/results" | tail -n 1 | cut -d '|' -f 3; }
+
+case_sustained() {
+    has_h2load || fail 'the case sustained needs h2load, from nghttp2-client'
+    run_seconds=$LONG_RUN
+    order='estoraje etcd'
+    for _ in $(seq "$ROUNDS"); do
+        for store in $order; do
+            begin 3
+            "sustain_$store"
+        done
+        for row in 'sustained reads/s' 'sustained writes/s'; do
+            record "$row" "$RATIO" \
+                "$(calculate "$(latest "$row" estoraje) / $(latest "$row" etcd)")"
+        done
+        order="${order#* } ${order% *}"
+    done
+}
+
+# ---- Slow volumes.
 
 # mount_volume SERVER OPERATIONS_PER_SECOND LATENCY_MS
 # The image is in memory, so that the real disk adds no delays of its own.
@@ -425,6 +486,7 @@ trap clean_up EXIT
 trap 'exit 1' HUP INT PIPE TERM
 
 for case_name in $CASES; do
+    run_seconds=1
     "case_$case_name"
 done
 

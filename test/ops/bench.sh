@@ -13,8 +13,8 @@ kill -CONT "$(cat data/node3.pid)"
 run make stop
 
 step "make bench, with a variable that etcd would obey"
-export ETCD_NAME=other PAIRS=1 ROUNDS=1
-run sh -c 'make -s bench >/run/table'
+export ETCD_NAME=other PAIRS=1 ROUNDS=1 LONG_RUN=2
+run sh -c 'make -s bench >/run/table && make -s bench CASES=sustained >>/run/table'
 run make -s bench CASES=keys KEYS=1000
 run all_have_stopped
 
@@ -27,7 +27,7 @@ $5 + 0 > 0 {
 }
 END { print right }
 AWK
-run prints 12 awk -F '|' -f /run/ratios.awk /run/table
+run prints 14 awk -F '|' -f /run/ratios.awk /run/table
 
 step "Without root, the case volumes says why it cannot run"
 run prints 'cannot create a slow disk: only root may mount one' \
