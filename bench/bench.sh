@@ -225,7 +225,8 @@ draw_pause() {
         cp "$dir/$store.killed.$median_round" "$dir/$store.writes"
     done
     mkdir -p build
-    (cd "$dir" && gnuplot --default-settings) <bench/pause.gp >build/pause.svg
+    (cd "$dir" && gnuplot --default-settings) <bench/pause.gp |
+        sed '/<defs>/,/<.defs>/d; /^\s*$/d' >build/pause.svg # We use no markers.
     echo 'The chart of the pauses is in build/pause.svg.' >&2
 }
 
