@@ -132,26 +132,6 @@ TEST_CASE(slow_readers_get_their_values_beside_a_flood_of_uploads) {
     }
 }
 
-/* Clients that do not read take the buffers of node a, until one is refused. */
-TEST_CASE(refusal_for_lack_of_buffers_blames_no_partition) {
-    char line[256] = "";
-    FILE *reader = NULL;
-
-    cluster_start("abc");
-    put(a, "/large", repeated('v', 15 * MIB));
-    for (int i = 0; strstr(line, " 503 ") == NULL; i++) {
-        EXPECT(i < 80, "%d slow readers have all got their values", i);
-        reader = http_start(a, "GET /large", "", NULL);
-        assert_non_null(fgets(line, sizeof line, reader));
-    }
-    while (strcmp(line, "\r\n") != 0)
-        assert_non_null(fgets(line, sizeof line, reader));
-    assert_non_null(fgets(line, sizeof line, reader));
-    EXPECT(strstr(line, "buffers") != NULL && strstr(line, "partition") == NULL,
-           "it got %s", line);
-    assert_in_range(node_metric(a, "buffer_bytes"), 400 * MIB, 1024 * MIB);
-}
-
 TEST_CASE(node_that_runs_out_of_memory_says_so) {
     struct node *node = node_new("a");
 

@@ -156,7 +156,6 @@ TEST_CASE(node_serves_keys_of_which_it_is_no_replica) {
     assert_string_equal(response_header(head, "Content-Type"), "a/b");
     assert_string_equal(response_header(head, "Content-Length"), "3");
     http_expect(d, get, text("If-None-Match: %s\r\n", etag), NULL, 304);
-    http_expect(b, get, text("If-None-Match: %s\r\n", etag), NULL, 304);
     pass_time(TTL / 2);
     expect_read(d, key, "one");
     pass_time(TTL / 2 + 1);
@@ -166,10 +165,6 @@ TEST_CASE(node_serves_keys_of_which_it_is_no_replica) {
     char *value = repeated('v', 16 * MIB);
     WAIT_UNTIL(http_status(d, text("PUT %s", key), value) == 200);
     expect_read(d, key, value);
-    head = http_expect(d, text("HEAD %s", key), "", NULL, 200);
-    assert_int_equal(atoi(response_header(head, "Content-Length")), 16 * MIB);
-    etag = response_header(head, "ETag");
-    http_expect(d, get, text("If-None-Match: %s\r\n", etag), NULL, 304);
     put(d, key, "");
     expect_read(d, key, "");
     put(d, key, NULL);

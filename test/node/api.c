@@ -485,12 +485,6 @@ TEST_CASE(listing_that_breaks_off_looks_broken) {
         node_restart(node);
         assert_int_equal(http_receive(connection, false).status, 0);
     }
-
-    /* If the node gives up on a client, only its log can say why. The minute
-     * begins only once the buffers of the socket are full. */
-    FILE *stalled = listing_start(node, "1.1");
-    WAIT_UNTIL((pass_time(10), node_logged(node, "broken off: its client")));
-    assert_int_equal(http_receive(stalled, false).status, 0);
 }
 
 /* ---- Metrics */

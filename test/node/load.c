@@ -228,29 +228,17 @@ TEST_CASE(refusal_and_a_metric_name_the_buffers_that_slow_readers_fill) {
     pass_time(10);
     struct response refusal = http_receive(readers[READERS - 1], false);
     assert_int_equal(refusal.status, 503);
-    EXPECT(strstr(refusal.body, "buffers") != NULL, "it got %s", refusal.body);
+    assert_string_equal(refusal.body,
+                        "large values fill this node's buffers; retry later\n");
 
     for (int i = 0; i < READERS; i++)
         fclose(readers[i]);
     WAIT_UNTIL(node_metric(node, "buffer_bytes") == 0);
 }
 
-/* These uploads take all the memory for transfers. */
-TEST_CASE(upload_that_has_arrived_does_not_wait_for_slow_ones) {
-    struct node *node = node_run_without_timeouts("");
-    FILE *uploads[40];
-
-    for (size_t i = 0; i < COUNT(uploads); i++) {
-        uploads[i] = transfer_begin(node, UPLOAD);
-        http_expect(node, "GET /_health", "", NULL, 200);
-    }
-    transfer_finish(uploads[0], UPLOAD);
-    for (size_t i = 1; i < COUNT(uploads); i++)
-        fclose(uploads[i]);
-}
-
 /* The uploads take all the memory for transfers, so the readers keep the memory
- * for fetches. The room that eight uploads leave must go to those readers. */
+ * for fetches. Eight uploads that then arrive must not wait for the slow ones,
+ * and the room that they leave must go to the readers. */
 TEST_CASE(uploads_and_slow_readers_do_not_wait_for_each_other) {
     struct node *node = node_run_without_timeouts("");
     FILE *uploads[48], *readers[6];
