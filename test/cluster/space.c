@@ -116,15 +116,16 @@ TEST_CASE(one_full_disk_goes_unnoticed) {
     assert_int_equal(node_logged(c, "room"), 1);
 }
 
-/* Node c has missed the values, which fit into half of its reserve. Without a,
- * a read needs c to take them, and a write has no chance. */
+/* The values fit into half of the reserve of c, which their writes must leave
+ * alone once a knows that c is full. Without a, a read needs c to take them,
+ * and a write has no chance. */
 TEST_CASE(nothing_waits_for_the_room_of_a_node_that_is_down) {
-    struct batch missed = {"/missed/", 8, MIB};
+    struct batch missed = {"/missed/", 400, 20000};
 
     cluster_start_on_small_disks("abc");
-    disk_fill(c, 20);
+    disk_fill(c, 48);
     batch_put(a, missed);
-    disk_leave(c, 48);
+    assert_in_range(node_metric(c, "keys"), 0, 50);
     node_kill(a);
     batch_expect(b, missed);
 
