@@ -33,6 +33,7 @@ static void choose_settings(bool is_calm) {
     settings.think_time = PICK(1, 3, 8) * SECOND;
     settings.hiccup_percent = (int)PICK(0, 10, 100);
     tuning.walk_interval = (uint64_t)PICK(300 * MS, SECOND, 5 * SECOND);
+    tuning.walk_bytes = (uint64_t)PICK(200, 5000);
     tuning.garbage_bytes = (uint64_t)PICK(0, 500, 5000);
     tuning.slice_bytes = (uint64_t)PICK(1, 200, 5000);
     tuning.page_bytes = (uint64_t)PICK(1, 60, 100, 5000);
