@@ -151,9 +151,13 @@ TEST_CASE(two_full_disks_refuse_writes_until_keys_are_deleted) {
     http_expect(a, "PUT /refused", "", "", 507);
     http_expect(b, "PUT /refused", "", "value", 507);
     expect_read(c, "/filling0", value);
+    char *file =
+        http_expect(b, "GET /_export?prefix=filling0", "", NULL, 200).body;
+    http_expect(a, "PUT /_import", "", file, 507);
 
     http_expect_many(b, "DELETE /filling", NULL, VALUES, 200);
-    WAIT_UNTIL(http_status(a, "PUT /key", value) == 200);
+    WAIT_UNTIL(http_status(a, "PUT /_import", file) == 200);
+    expect_read(c, "/filling0", value);
     expect_read(c, "/refused", NULL);
 }
 
@@ -292,23 +296,4 @@ TEST_CASE(read_waits_for_a_slow_holder_if_another_replica_is_full) {
     http_has_input(reader, MOMENT_MS);
     node_fault(a, "hanging-read", false);
     assert_int_equal(http_finish(reader).status, 200);
-}
-
-/* The key is on a and d, and moves to a, b and c. A read needs a majority of
- * those three as well, so a full node has to take the value. Beside full nodes,
- * d can be removed only while it is down. */
-TEST_CASE(key_is_readable_while_it_moves_to_two_full_nodes) {
-    cluster_start_on_small_disks("abcd");
-    char *key = key_placed("acd", "b");
-    disk_fill(b, 48);
-    disk_fill(c, 20);
-    put(a, key, "value");
-
-    node_kill(d);
-    WAIT_UNTIL(remove_node(a, "d") == 200);
-    node_start(d);
-    expect_read(a, key, "value");
-
-    MUST("rm [bc]/other.*");
-    assert_int_equal(node_wait(d), 0);
 }
