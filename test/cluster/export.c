@@ -1,5 +1,5 @@
 /*
- * export.c - Exports and imports in clusters, also while nodes fail.
+ * export.c - Exports and imports in clusters, also while nodes fail or join.
  *
  * node/export.c has the bad files and the slow clients.
  */
@@ -87,10 +87,53 @@ TEST_CASE(keys_go_from_four_nodes_to_one_and_through_a_pipe_to_three) {
     assert_string_equal(expiry_of(f, "expiring"), expiry);
 }
 
-/* ---- Nodes that fail. The simulation also has exports during moves. */
+/* ---- Exports while nodes fail or join */
+
+/* These are more than the buffers of a socket hold, so an export of them stalls
+ * until its client reads. */
+static const struct batch stored = {"/stored/", 64, 250000};
 
 static FILE *export_start(const struct node *node) {
     return http_start(node, "GET /_export", "", NULL);
+}
+
+/* Expect an export to have exactly the keys and values of a batch. An empty
+ * node imports the file, and shows what it has. */
+static void expect_export(struct response response, struct batch batch) {
+    static int number;
+    struct node *scratch = node_new(text("scratch%d", number++));
+
+    assert_int_equal(response.status, 200);
+    file_write("backup", response.body, response.len);
+    node_start(scratch);
+    assert_string_equal(import_saved(scratch),
+                        text("imported %d keys\n200", batch.count));
+    batch_expect(scratch, batch);
+    node_kill(scratch);
+}
+
+/* At first, the others look for d at an address where it does not listen, so
+ * the move cannot end. One export lasts from before the move until after it. */
+TEST_CASE(export_is_complete_during_a_join) {
+    cluster_start("abc");
+    batch_put(a, stored);
+    FILE *stalled = export_start(a);
+    assert_true(http_has_input(stalled, PATIENCE_MS));
+
+    d->flags = text("%s -host 127.0.0.2 -listen 127.0.0.1", a->flags);
+    node_spawn(d);
+    WAIT_UNTIL(knows(b, d));
+    struct response held_up = http_finish(export_start(b));
+    assert_true(status_has(b, "\"moving\":true"));
+
+    node_kill(d);
+    d->flags = a->flags;
+    node_start(d);
+    struct response from_joiner = http_finish(export_start(d));
+    cluster_settle();
+    expect_export(http_finish(stalled), stored);
+    expect_export(held_up, stored);
+    expect_export(from_joiner, stored);
 }
 
 /* The tombstone reaches only node a, and is lost with it. So the key exists
@@ -109,6 +152,8 @@ TEST_CASE(failed_delete_hides_no_key_from_an_export) {
     expect_read(b, "/key", "precious");
     assert_null(strstr(http_finish(exporter).body, LAST_LINE ": 0 keys"));
 }
+
+/* ---- Too few nodes, and too little space */
 
 /* The two keys are in one partition, so the export has listed the second when
  * the first stalls it. If it tried that read again and again, its client would
@@ -134,4 +179,26 @@ TEST_CASE(without_a_quorum_exports_break_off_and_imports_get_504) {
     assert_non_null(strstr(refusal, "imported 0 keys"));
     assert_non_null(strstr(refusal, "b is unreachable"));
     assert_non_null(strstr(refusal, "\n504"));
+}
+
+TEST_CASE(import_onto_full_disks_gets_507_and_may_be_repeated) {
+    cluster_create();
+    disk_create(b, 128);
+    disk_create(c, 128);
+    cluster_add("abc");
+    batch_put(a, stored);
+    export_save(a);
+    batch_delete(a, stored);
+
+    disk_leave(b, 20);
+    disk_leave(c, 20);
+    WAIT_UNTIL(http_status(a, "PUT /probe", "1") == 507);
+    char *refusal = import_saved(a);
+    assert_non_null(strstr(refusal, "imported 0 keys"));
+    assert_non_null(strstr(refusal, "\n507"));
+
+    MUST("rm [bc]/other.*");
+    WAIT_UNTIL(http_status(a, "PUT /probe", "1") == 200);
+    assert_string_equal(import_saved(a), "imported 64 keys\n200");
+    batch_expect(b, stored);
 }

@@ -435,6 +435,15 @@ static void long_keys_write(const struct node *node, int count) {
                      200);
 }
 
+/* Request a listing, and leave it unread once it has begun. */
+static FILE *listing_start(const struct node *node, const char *version) {
+    FILE *connection = http_connect(node);
+
+    http_print(connection, text("GET /?list HTTP/%s\r\n\r\n", version));
+    assert_true(http_has_input(connection, PATIENCE_MS));
+    return connection;
+}
+
 /* Expect a whole listing in strict order, with all the long keys. */
 static void expect_listing(FILE *connection) {
     struct response listing = http_receive(connection, false);
@@ -450,8 +459,7 @@ TEST_CASE(listing_has_each_key_once_despite_writes) {
 
     long_keys_write(node, LONG_KEYS);
     http_expect_many(node, "PUT /deleted", "", 1000, 200);
-    FILE *first = http_start(node, "GET /?list", "", NULL);
-    assert_true(http_has_input(first, PATIENCE_MS));
+    FILE *first = listing_start(node, "1.1");
     FILE *second = http_start(node, "GET /?list", "", NULL);
 
     /* The new keys are enough to make the tables of the index grow. */
@@ -460,6 +468,23 @@ TEST_CASE(listing_has_each_key_once_despite_writes) {
     http_expect_many(node, "DELETE /deleted", "", 1000, 200);
     expect_listing(first);
     expect_listing(second);
+}
+
+/* HTTP/1.0 has no chunks, so only a reset can show that the rest is missing. */
+TEST_CASE(listing_that_breaks_off_looks_broken) {
+    const char *const versions[] = {"1.1", "1.0"};
+    struct node *node = node_run("-sync second");
+
+    long_keys_write(node, LONG_KEYS);
+    for (size_t i = 0; i < COUNT(versions); i++) {
+        /* A listing whose client leaves must not hold up the next one. */
+        fclose(listing_start(node, versions[i]));
+        expect_listing(listing_start(node, versions[i]));
+
+        FILE *connection = listing_start(node, versions[i]);
+        node_restart(node);
+        assert_int_equal(http_receive(connection, false).status, 0);
+    }
 }
 
 /* ---- Metrics */
