@@ -135,6 +135,51 @@ TEST_CASE(nothing_waits_for_the_room_of_a_node_that_is_down) {
     assert_int_equal(http_finish(writer).status, 503);
 }
 
+/* The largest log of c has twice the reserve, so its copy takes more than c has
+ * to spare. Without a, each request needs c. We hold the compaction up near its
+ * end, and then while its old file is being closed. */
+TEST_CASE(reads_deletes_and_expiry_work_while_a_full_node_compacts) {
+    const char *const faults[] = {"hanging-copy", "hanging-close"};
+    const struct batch stored[] = {{"/s0/", 50, 100}, {"/s1/", 50, 100}};
+    const struct batch read[] = {{"/r0/", 50, 100}, {"/r1/", 50, 100}};
+    const struct batch deleted[] = {{"/d0/", 50, 100}, {"/d1/", 50, 100}};
+
+    cluster_create();
+    disk_create(c, 400);
+    cluster_add("abc");
+    char *huge_key = put_into_log(c, 0, 9);
+    http_expect(c, "PUT /expiring", "TTL: 200\r\n", "value", 200);
+    for (size_t i = 0; i < COUNT(faults); i++)
+        batch_put(c, stored[i]);
+    WAIT_UNTIL(node_metric(c, "keys") == 110);
+
+    disk_fill(c, 144 + 40);
+    pass_time(2);
+    for (size_t i = 0; i < COUNT(faults); i++) {
+        batch_put(b, read[i]);
+        batch_put(b, deleted[i]);
+        node_fault(c, faults[i], true);
+    }
+    WAIT_UNTIL(node_metric(b, "keys") == 310);
+    assert_true(node_metric(c, "keys") == 110);
+    node_kill(a);
+    put(b, huge_key, NULL);
+
+    node_await_hang(c, faults[0]);
+    WITHIN_MINUTES(8, node_stores(c, " 00000001 expiring "));
+    for (size_t i = 0; i < COUNT(faults); i++) {
+        node_await_hang(c, faults[i]);
+        pass_time(1);
+        assert_true(node_metric(c, "disk_full") == 1);
+        batch_expect(b, read[i]);
+        batch_delete(b, stored[i]);
+        batch_delete(b, deleted[i]);
+        node_fault(c, faults[i], false);
+    }
+    WAIT_UNTIL(node_metric(c, "disk_full") == 0);
+    expect_read(c, "/expiring", NULL);
+}
+
 /* The client fills the disks itself, so deletes can free them. */
 TEST_CASE(two_full_disks_refuse_writes_until_keys_are_deleted) {
     enum { VALUES = 20 };

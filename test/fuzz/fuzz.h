@@ -60,6 +60,7 @@ int fake_poll(struct pollfd *fds, nfds_t count, int timeout_ms);
 #define access(name, mode)                fake_access(name)
 #define rename(name, new_name)            fake_rename(name, new_name)
 #define unlink(name)                      fake_rename(name, "")
+#define stat(name, info)                  (-1)
 #define statvfs(name, info)               fake_statvfs(info)
 #define clock_gettime(clock, time)        fake_clock(time)
 #define pthread_create(id, how, run, arg) fake_thread(run, arg)

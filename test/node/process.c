@@ -283,7 +283,7 @@ TEST_CASE(recovering_node_does_not_listen_and_can_be_stopped) {
     node_kill(node);
     node_fault(node, "hanging-read", true);
     node_spawn(node);
-    WAIT_UNTIL(access("a.hanging-read.met", F_OK) == 0);
+    node_await_hang(node, "hanging-read");
     assert_false(is_listening(node));
     node_stop(node);
 }

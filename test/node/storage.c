@@ -504,7 +504,7 @@ static void expect_sound_logs_after_failed_syncs(const char *mkfs) {
         if (round != IS_KILLED) {
             expect_exit(node, 1, "cannot sync");
         } else {
-            WAIT_UNTIL(access("a.hanging-sync.met", F_OK) == 0);
+            node_await_hang(node, "hanging-sync");
             node_kill(node);
             shell("%s 'sync -f disk' 2>sync.log", on_disk);
         }
@@ -600,7 +600,7 @@ TEST_CASE(sync_second_acknowledges_first_and_syncs_later) {
     node_fault(node, "hanging-sync", true);
     put(node, "/key", "1");
     expect_read(node, "/key", "1");
-    WAIT_UNTIL(access("a.hanging-sync.met", F_OK) == 0);
+    node_await_hang(node, "hanging-sync");
 }
 
 /* Only some logs sync at a time. These keys are in almost all logs, and each

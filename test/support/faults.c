@@ -8,6 +8,8 @@
  *     failing-sync, failing-write, failing-read   the call fails with EIO
  *     no-directory-sync                           fsync() fails with EINVAL
  *     hanging-sync, hanging-read                  the call waits while it is on
+ *     hanging-copy     so does the sync of a compaction's copy of over 100 MiB
+ *     hanging-close    so does closing a deleted file of over 100 MiB
  *     slow-sync        a sync takes three seconds
  *     slow-disk        a sync takes as long as a disk of 20 MB/s needs for all
  *                      that the process has written, to whichever file
@@ -57,6 +59,7 @@
 #define SLOW_SECONDS  3
 #define BYTES_PER_US  20
 #define DAMAGE_OFFSET (5 << 20)
+#define HUGE_BYTES    (100 << 20)
 #define SHORT_BYTES   10
 #define STARVED_US    300000
 #define WRONG_SECONDS 120
@@ -124,10 +127,30 @@ static void slow_disk_flush(void) {
     pthread_mutex_unlock(&disk);
 }
 
+/* Return whether a descriptor is that of a huge file with `part` in its path.
+ * The path of a deleted file ends with "(deleted)". */
+static bool is_huge_file(int fd, const char *part) {
+    char link[32], path[PATH_MAX] = "";
+    struct stat info;
+
+    if (fstat(fd, &info) < 0 || info.st_size <= HUGE_BYTES)
+        return false;
+    snprintf(link, sizeof link, "/proc/self/fd/%d", fd);
+    return readlink(link, path, sizeof path - 1) > 0 && strstr(path, part);
+}
+
+int close(int fd) {
+    if (is_huge_file(fd, "(deleted)"))
+        hang_if("hanging-close");
+    return REAL(close)(fd);
+}
+
 int fsync(int fd) {
     struct stat info;
 
     kill_if_due();
+    if (is_huge_file(fd, "/compacting"))
+        hang_if("hanging-copy");
 
     /* This leaves the real disk out, because other tests may load it. */
     if (is_on("slow-disk")) {

@@ -8,6 +8,8 @@
  */
 #include "harness.h"
 
+#include "../../ring.h"
+
 #include <arpa/inet.h>
 #include <assert.h>
 #include <fcntl.h>
@@ -417,6 +419,12 @@ void node_fault(const struct node *node, const char *fault, bool is_on) {
         unlink(marker);
 }
 
+void node_await_hang(const struct node *node, const char *fault) {
+    char *marker = text("%s.%s.met", node->name, fault);
+
+    WAIT_UNTIL(access(marker, F_OK) == 0);
+}
+
 /* faults.c reads the file time-passed. Each step is too short for a link to
  * time out, and a request after it wakes each node. So a busy machine just
  * makes the time pass more slowly. */
@@ -637,6 +645,23 @@ void expect_read(const struct node *node, const char *key, const char *value) {
     EXPECT(is_right, "GET %s on %s got %d \"%.200s\"", key, node->name,
            got.status, got.body);
     response_free(got);
+}
+
+char *put_into_log(const struct node *node, int partition, int count) {
+    char *value = repeated('v', 16 * MIB), *key = NULL;
+
+    for (int i = 0; count > 0; i++) {
+        key = text("/huge%d", i);
+        if ((int)(ring_hash(0, key + 1, strlen(key + 1)) % PARTITIONS) !=
+            partition)
+            continue;
+
+        /* On a busy machine, such a write may take too long. */
+        WAIT_UNTIL(http_status(node, text("PUT %s", key), value) == 200);
+        count--;
+    }
+    free(value);
+    return key;
 }
 
 char *http_many(const struct node *node, const char *line, const char *options,

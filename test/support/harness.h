@@ -207,6 +207,9 @@ void disk_leave(const struct node *node, size_t free_mib);
 /* Switch one of the faults that faults.c lists on or off, at any time. */
 void node_fault(const struct node *node, const char *fault, bool is_on);
 
+/* Wait until a call of the node hangs because of that fault. */
+void node_await_hang(const struct node *node, const char *fault);
+
 /* Advance both clocks of all nodes by `seconds`, in a fraction of that time.
  * Requests time out sooner too, so no load may be running. */
 void pass_time(int seconds);
@@ -272,6 +275,10 @@ struct response http_expect(const struct node *node, const char *line,
  * deletes the key, and expect_read() wants 404. */
 void put(const struct node *node, const char *key, const char *value);
 void expect_read(const struct node *node, const char *key, const char *value);
+
+/* Store `count` values of 16 MiB in the log of one partition, and return the
+ * key of the last. */
+char *put_into_log(const struct node *node, int partition, int count);
 
 /* Let curl make `count` requests, 32 at a time, and return their statuses, one
  * per line. `line` is followed by 0, 1, 2 and so on. `options` are for curl. */
