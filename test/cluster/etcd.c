@@ -338,13 +338,24 @@ TEST_CASE(view_or_log_of_another_version_is_refused_as_that) {
 
 /* ---- What -etcd names */
 
-/* The second cluster's first URL is dead. Its node d then takes the address
- * that b had in the first cluster, and must not be taken for b. */
+/* Return a port on which a connect() hangs, because its backlog is full. */
+static int silent_port(void) {
+    struct node *silent = node_new("silent");
+
+    assert_int_equal(listen(port_listen(silent->port), 0), 0);
+    assert_non_null(http_connect(silent));
+    return silent->port;
+}
+
+/* The second cluster's first URL is silent, and its second refuses. Its node d
+ * takes the address that b had in the first cluster, and must not pass for b.
+ * TCP would wait on that first URL for longer than the test does. */
 TEST_CASE(key_in_the_url_names_the_cluster) {
     cluster_create();
     c->flags = d->flags =
-        text("-etcd http://127.0.0.1:%d/second,http://127.0.0.1:%d/second",
-             port_reserve(), etcd.port);
+        text("-etcd http://127.0.0.1:%d/second,http://127.0.0.1:%d/second,"
+             "http://127.0.0.1:%d/second",
+             silent_port(), port_reserve(), etcd.port);
     cluster_add("ab");
     put(a, "/key", "first");
     node_kill(b);

@@ -29,6 +29,8 @@
  *                      prefetch, an "r" for each read, and a "d" for each
  *                      advice to drop the cache
  *
+ * As on macOS, SO_SNDTIMEO never ends a connect().
+ *
  * A call that hangs creates the file $FAULTS.NAME.met. If $KILL_AT is N, the
  * node gets SIGKILL just before its Nth write, sync, rename or unlink. If
  * $UNREADABLE is set, the first read that finds this text fails with EIO. A
@@ -52,6 +54,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/socket.h>
 #include <sys/stat.h>
 #include <time.h>
 #include <unistd.h>
@@ -258,6 +261,15 @@ int clock_gettime(clockid_t id, struct timespec *now) {
     if (id == CLOCK_MONOTONIC)
         now->tv_sec += (time_t)(slowly_read_bytes >> 20);
     return 0;
+}
+
+/* ---- The network */
+
+/* Only the workers' sockets have this option, and their writes are short. */
+int setsockopt(int fd, int level, int name, const void *value, socklen_t len) {
+    if (level == SOL_SOCKET && name == SO_SNDTIMEO)
+        return 0;
+    return REAL(setsockopt)(fd, level, name, value, len);
 }
 
 /* ---- The processor */
