@@ -6,6 +6,7 @@
  */
 #include "../support/harness.h"
 
+#include <sys/resource.h>
 #include <sys/socket.h>
 
 #define VALUE_MAX (16 * MIB)
@@ -430,6 +431,30 @@ TEST_CASE(too_many_clients_do_no_harm) {
     for (size_t i = 0; i < COUNT(clients); i++)
         fclose(clients[i]);
     WAIT_UNTIL(http_status(node, "GET /0", NULL) == 200);
+}
+
+/* The node could open more files, but poll() would not take them. */
+TEST_CASE(node_takes_about_ten_thousand_connections) {
+    enum { PROMISED = 10000, CLIENTS = 10500, FILES = 11000 };
+    static FILE *clients[CLIENTS];
+    struct rlimit usual, raised;
+
+    getrlimit(RLIMIT_NOFILE, &usual);
+    raised = (struct rlimit){.rlim_cur = FILES, .rlim_max = usual.rlim_max};
+    if (setrlimit(RLIMIT_NOFILE, &raised) < 0)
+        test_skip("this user may not open 11,000 files");
+
+    struct node *node = node_run_without_timeouts("");
+    for (int i = 0; i < CLIENTS; i++)
+        clients[i] = http_connect(node);
+    http_send(clients[PROMISED - 1], "PUT /key", "", "1", 1);
+    assert_int_equal(http_receive(clients[PROMISED - 1], false).status, 200);
+    WAIT_UNTIL(http_status(node, "GET /key", NULL) == 503);
+
+    for (int i = CLIENTS - 1; i >= 0; i--)
+        fclose(clients[i]);
+    WAIT_UNTIL(http_status(node, "GET /key", NULL) == 200);
+    setrlimit(RLIMIT_NOFILE, &usual);
 }
 
 /* Three chunks make a buffer large, although their sum is not. If so many

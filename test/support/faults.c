@@ -29,7 +29,8 @@
  *                      prefetch, an "r" for each read, and a "d" for each
  *                      advice to drop the cache
  *
- * As on macOS, SO_SNDTIMEO never ends a connect().
+ * As on macOS, SO_SNDTIMEO never ends a connect(), and poll() fails if it gets
+ * more than 10,240 descriptors.
  *
  * A call that hangs creates the file $FAULTS.NAME.met. If $KILL_AT is N, the
  * node gets SIGKILL just before its Nth write, sync, rename or unlink. If
@@ -63,6 +64,7 @@
 #define BYTES_PER_US  20
 #define DAMAGE_OFFSET (5 << 20)
 #define HUGE_BYTES    (100 << 20)
+#define POLL_MAX      10240
 #define SHORT_BYTES   10
 #define STARVED_US    300000
 #define WRONG_SECONDS 120
@@ -275,8 +277,10 @@ int setsockopt(int fd, int level, int name, const void *value, socklen_t len) {
 /* ---- The processor */
 
 int poll(struct pollfd *fds, nfds_t count, int timeout_ms) {
-    int result = REAL(poll)(fds, count, timeout_ms);
+    if (count > POLL_MAX)
+        return failure(EINVAL);
 
+    int result = REAL(poll)(fds, count, timeout_ms);
     if (result > 0 && is_on("starved"))
         usleep(STARVED_US);
     return result;
