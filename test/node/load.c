@@ -90,6 +90,11 @@ TEST_CASE(stalled_clients_are_disconnected_after_a_minute) {
         http_print(stalled[i], beginnings[i]);
     }
 
+    /* A clock that steps back must not make a short pause look endless. */
+    http_expect(node, "GET /_health", "", NULL, 200);
+    node_fault(node, "backward-clock", true);
+    http_expect(node, "GET /_health", "", NULL, 200);
+
     pass_time(45);
     for (size_t i = 0; i < COUNT(stalled); i++)
         assert_false(http_has_input(stalled[i], 0));

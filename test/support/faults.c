@@ -24,6 +24,7 @@
  *     stopped-clock    the monotonic clock stands still, so nothing times out
  *                      without pass_time(); switch this on only before the
  *                      node starts
+ *     backward-clock   the monotonic clock is a second behind
  *     unset-clock      the time of day stays in the first second of 1970
  *     traced-reads     the file $FAULTS.trace gets an "a" for each advice to
  *                      prefetch, an "r" for each read, and a "d" for each
@@ -260,6 +261,8 @@ int clock_gettime(clockid_t id, struct timespec *now) {
         now->tv_sec += WRONG_SECONDS;
     if (id == CLOCK_MONOTONIC && is_on("stopped-clock"))
         *now = (struct timespec){.tv_sec = 1 + passed_seconds()};
+    if (id == CLOCK_MONOTONIC && is_on("backward-clock"))
+        now->tv_sec--;
     if (id == CLOCK_MONOTONIC)
         now->tv_sec += (time_t)(slowly_read_bytes >> 20);
     return 0;
