@@ -123,6 +123,8 @@ TEST_CASE(address_or_directory_that_is_unusable_is_named) {
     expect_refusal(node, "-dataPath in-use", 1, "in-use");
     expect_refusal(node, "-dataPath a-file", 1, "a-file");
     expect_refusal(node, "-dataPath a-file/data", 1, "a-file/data");
+    expect_refusal(node, "-dataPath data/n1", 1, "parent directory is missing");
+    expect_refusal(node, "-dataPath=~/x", 1, "~/x, as its parent");
     MUST("mkdir loop && ln -s view loop/view");
     expect_refusal(node, "-dataPath loop", 1, "cannot find loop/view");
     MUST("mkdir shared && echo mine | tee shared/id >shared/new");
@@ -133,11 +135,12 @@ TEST_CASE(address_or_directory_that_is_unusable_is_named) {
     put(first, "/key", "1");
 }
 
+/* The advice must leave room for the clients and the links of any cluster. */
 TEST_CASE(limit_on_open_files_that_is_too_low_is_named) {
     struct node *node = node_new("a");
 
     node->prefix = "sh -c 'ulimit -n 64 && exec \"$@\"' sh";
-    expect_refusal(node, "", 1, "raise the limit on open files to");
+    expect_refusal(node, "", 1, "raise the limit on open files to 10240");
 }
 
 /* ---- Log lines */
