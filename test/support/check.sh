@@ -27,6 +27,16 @@ for cc in gcc clang musl-gcc; do
     $cc $FLAGS -Werror -O2 -o build/checked estoraje.c ring.c
 done
 
+# is_refused CONSTANT VALUE ADVICE: The compiler says what else must hold.
+is_refused() {
+    sed "s/^#define $1 .*/#define $1 $2/" estoraje.c |
+        gcc $FLAGS -I. -fsyntax-only -xc - 2>&1 | grep -q "assertion failed.*$3" ||
+        { echo "estoraje.c does not refuse $2 as $1" && exit 1; }
+}
+is_refused OPS_MAX 40000 'power of two'
+is_refused KEY_MAX 2048 FIRST_LINE_MAX
+is_refused TYPE_MAX 1023 FIRST_LINE_MAX
+
 sources=$(find ./*.[ch] test bench -name '*.[ch]')
 scripts=$({ find .ci .ops test bench -name '*.sh' &&
     grep -rIlE '^#!/bin/(ba)?sh' .ci .ops test bench; } | sort -u)
