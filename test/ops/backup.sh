@@ -77,6 +77,12 @@ backup_fails '^no backup: 10.0.0.1:1: Failed' "estoraje-backup $out http://me:se
 backup_fails 'No such file' 'estoraje-backup /var/missing 10.0.0.1:8000'
 run mount --options-mode ignore -o remount,size=4k $out
 backup_fails 'No space left' "$back_up"
+
+# The head of BSD takes only a plain number of bytes.
+printf '#!/bin/sh\n[ "$2" -gt 0 ] && exec %s "$@"' "$(command -v head)" >/run/e/usr/local/bin/head
+chmod +x /run/e/usr/local/bin/head
+backup_fails 'No space left' "PATH=/usr/local/bin:\$PATH $back_up"
+rm /run/e/usr/local/bin/head
 run mount --options-mode ignore -o remount,size=64m $out
 for test in -f -d; do
     printf '#!/bin/sh\n[ ! %s "$1" ] || ! echo cannot sync' $test >/run/e/usr/local/bin/sync
