@@ -61,11 +61,14 @@ print_cell() {
             }'
 }
 
+# On ARM, as in Docker on a Mac, etcd 3.4 does nothing without this variable.
+etcd_version() { ETCD_UNSUPPORTED_ARCH=arm64 etcd --version 2>&1 | grep '^etcd Version'; }
+
 print_table() {
     echo "$(nproc) CPUs ($(grep -Po -m 1 'model name\s*: \K.*' /proc/cpuinfo))," \
         "$(awk '/^MemTotal/ { printf "%.0f", $2 / 2^20 }' /proc/meminfo) GiB," \
         "$(uname -sm), $(df --output=fstype "$dir" | tail -n 1);" \
-        "$(etcd --version | head -n 1); $PAIRS pairs, $ROUNDS rounds"
+        "$(etcd_version); $PAIRS pairs, $ROUNDS rounds"
     printf '\n| Median (range) |'
     distinct 2 | sed 's/.*/ & |/' | tr -d '\n'
     printf '\n| --- |%s\n' "$(distinct 2 | sed 's/.*/ ---: |/' | tr -d '\n')"

@@ -1,7 +1,7 @@
 # The Makefile includes these rules. README.md in this directory describes them.
 
-# The tests, the simulation and the fuzzers wait for this check. If there is no
-# compiler at all, it passes, and a later step says so.
+# The tests, the simulation, the fuzzers and the benchmark wait for this check.
+# If there is no compiler at all, it passes, and a later step says so.
 platform:
 	@if [ "$$(uname)" != Linux ] || echo __GLIBC__ | \
 	    $(CC) -E -include stdio.h -xc - 2>/dev/null | grep -qx __GLIBC__; then \
