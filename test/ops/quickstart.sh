@@ -1,15 +1,16 @@
 #!/bin/sh
 # make test-quickstart: Run the examples of README.md, and make start and make stop.
+NEEDS='ps:procps lsof'
 . test/support/sandbox.sh
 
 step "Links"
 find . -name '*.md' -exec grep -HoP '(\]\(|src=")\K[^:)"#]+(?=[)"#])' {} + >/run/links
 while IFS=: read -r text path; do run test -e "${text%/*}/$path"; done </run/links
 
-step "On another system, the tests print the README's Docker command, and compile nothing"
+step "On another system, the tests and the benchmark print the README's Docker command, and compile nothing"
 mkdir /run/macos && printf '#!/bin/sh\necho Darwin\n' >/run/macos/uname && chmod +x /run/macos/uname
 docker=$(grep -x 'docker .* shell' README.md) || fail 'the README lacks that command'
-for target in test test-http test-floods test-ops soak fuzz story stories counterexample sim mutants; do
+for target in test test-http test-floods test-ops soak fuzz story stories counterexample sim mutants bench; do
     run sh -c "PATH=/run/macos:\$PATH make $target 2>&1 | head -n 1 | grep -F '$docker'"
 done
 run test ! -e build
@@ -136,5 +137,64 @@ mkdir /run/second && cp -r Makefile .ops /run/second
 run sh -c '! make -C /run/second stop'
 run curl -f localhost:8000/_ready
 run make stop
+
+step "make start returns, although Apple's make waits for the end of a pipe that it leaks"
+run timeout 60 sh -c '.ops/cluster.sh start 3>&1 4>&1 | cat'
+run make stop
+
+# From here on, the script takes its path for systems without /proc.
+sed -i 's,-d /proc/self ,-d /missing ,' .ops/cluster.sh /run/second/.ops/cluster.sh
+run grep 'has_proc.*/missing' .ops/cluster.sh
+
+# disable PROGRAM: It fails from now on, until its file in /run/bin is deleted.
+disable() { ln -s /bin/false "/run/bin/$1"; }
+
+stale_id_does_no_harm() {
+    ./estoraje -dataPath /run/unrelated 2>/dev/null &
+    eventually curl -f localhost:8000/_health
+    echo $! >data/node1.pid
+    run make stop
+    run curl -f localhost:8000/_health
+    kill $! && wait $!
+}
+
+# A node stops listening at once, but gives its client five seconds.
+stop_waits_for_the_nodes() {
+    run make start
+    curl -s -H 'Content-Length: 9' -d x localhost:8000/stalled &
+    sleep 1
+    run make stop
+    run all_have_stopped
+    wait $!
+}
+
+step "Without /proc, make stop spares the process of a stale ID, and waits for our own"
+stale_id_does_no_harm
+stop_waits_for_the_nodes
+
+step "It does so without lsof too"
+disable lsof
+stale_id_does_no_harm
+stop_waits_for_the_nodes
+rm /run/bin/lsof
+
+step "Without /proc, make start starts afresh after data/ has been deleted"
+run make start
+run curl -f -d hello localhost:8000/greeting
+rm -r data
+run make start
+run prints 404 curl -s -w '%{http_code}' localhost:8000/greeting
+
+step "Without /proc, a copy of the checkout with its IDs leaves the cluster alone"
+mkdir /run/second/data && cp data/*.pid /run/second/data
+run sh -c '! make -C /run/second stop'
+run curl -f localhost:8000/_ready
+
+step "Without /proc, make stop says so if ps is forbidden"
+disable ps
+run sh -c 'make stop 2>&1 | grep "ps fails"'
+rm /run/bin/ps
+run make stop
+run all_have_stopped
 
 step "All steps have passed"
