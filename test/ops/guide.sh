@@ -1,6 +1,6 @@
 #!/bin/sh
 # make test-guide: Follow the tasks of .ops/README.md, except for backups and the load balancer.
-NEEDS='promtool:prometheus'
+NEEDS='promtool:prometheus zsh'
 . test/support/machines.sh
 
 # replace MACHINES: Lose their disks, and start them again.
@@ -19,6 +19,9 @@ run sh -c "cd .ops && $(code promtool)"
 step "The nodes have the metrics that the alerts use"
 grep -o 'estoraje_[a-z_]*' .ops/alerts.yml >/run/metrics
 while read -r metric; do on a "curl 10.0.0.1:8000/_metrics | grep -w $metric"; done </run/metrics
+
+step "The check of the cluster also works in zsh"
+run prints "$(sh -c "$(code 'for node in')")" paste_into_zsh "$(code 'for node in')"
 
 step "Finding the largest keys, and deleting a prefix with odd names"
 run curl -f -d 0123456789 10.0.0.1:8000/older

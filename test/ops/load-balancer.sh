@@ -1,7 +1,7 @@
 #!/bin/sh
 # make test-load-balancer: Put HAProxy in front of the nodes, and secure the
 # cluster, as the guide says.
-NEEDS='haproxy openssl'
+NEEDS='haproxy openssl zsh'
 . test/support/machines.sh
 
 # HAProxy runs on d, but at an address of its own.
@@ -154,7 +154,9 @@ cp /run/d/etc/haproxy/estoraje.crt .
 run sh -c 'openssl x509 -in estoraje.crt -noout -text >/run/certificate'
 run prints CA:FALSE grep -oE 'CA:(TRUE|FALSE)' /run/certificate
 passwords=$(awk '$1 == "user" { print $2 "=" $4 }' /run/users)
-run prints "$(code 'try()' | sed -n 's/.*# //p')" sh -c "$passwords; $(code 'try()')"
+statuses=$(code 'try()' | awk '$1 == "try" { print $2, $2 }')
+run prints "$statuses" sh -c "$passwords; $(code 'try()')"
+run prints "$statuses" paste_into_zsh "$passwords; $(code 'try()')"
 
 step "The unit backs up the secured cluster, and only a writer can restore"
 on e "$(code 'enable --now estoraje-backup')"

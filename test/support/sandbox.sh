@@ -70,5 +70,9 @@ code() {
     ' .ops/README.md
 }
 
+# paste_into_zsh COMMANDS: That is the shell of a Mac. It reserves more names than
+# sh does, and a # begins no comment while it is interactive.
+paste_into_zsh() { printf '%s\n' "$1" | PS1='' PS2='' zsh -fis +Z +o promptsp; }
+
 # Succeed if no node and no etcd is running, whatever `make stop` says.
 all_have_stopped() { ! grep -lE '^(estoraje|etcd)$' /proc/[0-9]*/comm; }
