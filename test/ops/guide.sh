@@ -38,6 +38,7 @@ on a "$(code 'prefix=old/')"
 
 step "An upgrade"
 on c "$(code 'make install') && $(code 'systemctl restart estoraje')"
+on c "$(code 'retry-delay' | sed s/10.0.0.1/10.0.0.3/)"
 eventually is_healthy 'a b c'
 
 step "Adding a node, whose missing bytes show while its full disk holds up the move"
