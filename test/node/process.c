@@ -123,8 +123,9 @@ TEST_CASE(address_or_directory_that_is_unusable_is_named) {
     expect_refusal(node, "-dataPath in-use", 1, "in-use");
     expect_refusal(node, "-dataPath a-file", 1, "a-file");
     expect_refusal(node, "-dataPath a-file/data", 1, "a-file/data");
-    expect_refusal(node, "-dataPath data/n1", 1, "parent directory is missing");
-    expect_refusal(node, "-dataPath=~/x", 1, "~/x, as its parent");
+    expect_refusal(node, "-dataPath data/n1", 1,
+                   "parent of data/n1 is missing");
+    expect_refusal(node, "-dataPath=~/x", 1, "parent of ~/x is missing");
     MUST("mkdir loop && ln -s view loop/view");
     expect_refusal(node, "-dataPath loop", 1, "cannot find loop/view");
     MUST("mkdir shared && echo mine | tee shared/id >shared/new");
