@@ -190,6 +190,11 @@ mkdir /run/second/data && cp data/*.pid /run/second/data
 run sh -c '! make -C /run/second stop'
 run curl -f localhost:8000/_ready
 
+step "So does a copy at the top of the cluster's file system"
+cp -r Makefile .ops /run
+run sh -c '! make -C /run stop'
+run curl -f localhost:8000/_ready
+
 step "Without /proc, make stop says so if ps is forbidden"
 disable ps
 run sh -c 'make stop 2>&1 | grep "ps fails"'
