@@ -514,11 +514,14 @@ static void expect_sound_logs_after_failed_syncs(const char *mkfs) {
             MUST("%s 'dd if=disk/a/00.log iflag=nocache count=0' 2>dd.log",
                  on_disk);
 
-        /* ext4 may refuse to read the failed page until the next mount. */
+        /* Until the next mount, ext4 may refuse to read the failed page. If it
+         * has scattered the log after all, it is even read-only until then. */
         node_spawn(node);
         WAIT_UNTIL(is_ready(node) || !process_is_running(node->pid));
         if (round != EXITS && !process_is_running(node->pid)) {
-            expect_exit(node, 1, "reboot");
+            bool is_read_only = node_logged(node, "Read-only file system") > 0;
+
+            expect_exit(node, 1, is_read_only ? "check the disk" : "reboot");
             MUST("%s " REMOUNT, on_disk);
             node_start(node);
         }
