@@ -38,6 +38,10 @@ CLUSTER_TESTS := $(patsubst test/cluster/%.c,cluster_%,$(wildcard test/cluster/*
 NAMES         := $(filter-out %_floods %_soak,$(CLUSTER_TESTS)) $(NODE_TESTS)
 JOBS          ?= 6
 
+# `make test` runs a test of full disks on one file system, most often tmpfs.
+# `make test-file-systems` runs it on each of these that the test lists.
+FILE_SYSTEMS ?= tmpfs ext4 xfs btrfs btrfs-nocow btrfs-zstd
+
 # Debian has etcdctl in a package of its own. Without it, some tests are skipped.
 test: platform ## Run the tests (or one program: make test-http ONLY='*chunk*')
 	@echo 'The tests take three to six minutes on two cores.'
@@ -54,6 +58,9 @@ test-floods: build/test/cluster_floods plain-server
 	@ESTORAJE='$(PLAIN)' test/support/run.sh $<
 test-threads: platform
 	@$(MAKE) -s SANITIZE='-O1 -fsanitize=thread' test-cluster_failures test-cluster_etcd
+test-file-systems: platform
+	@for name in $(FILE_SYSTEMS); do echo "On $$name:"; \
+	    FILE_SYSTEM=$$name $(MAKE) -s -j2 test-space test-cluster_space || exit 1; done
 soak: build/test/cluster_soak plain-server
 	@ESTORAJE='$(PLAIN)' test/cluster/soak.sh
 test-sim: platform
@@ -83,7 +90,7 @@ $(SANITIZED): $(PROGRAM) | tools
 build/slowdisk: test/support/slowdisk.c
 	@CC='$(CC)' .ops/need.sh fuse3/fuse_opt.h:libfuse3-dev mkfs.ext4:e2fsprogs
 	mkdir -p build && $(COMPILE) -o $@ $< -lfuse3
-.PHONY: test test-floods test-threads test-sim soak tools plain-server
+.PHONY: test test-floods test-threads test-file-systems test-sim soak tools plain-server
 
 # ---- The simulation. sim/main.c describes its settings.
 

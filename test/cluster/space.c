@@ -92,7 +92,7 @@ static void disk_fill(const struct node *node, size_t free_mib) {
     WAIT_UNTIL(node_metric(node, "disk_full") == 1);
 }
 
-TEST_CASE(one_full_disk_goes_unnoticed) {
+DISK_TEST_CASE(one_full_disk_goes_unnoticed, EVERYWHERE) {
     struct batch missed = {"/missed/", 8, MIB};
 
     cluster_start_on_small_disks("abc");
@@ -119,7 +119,7 @@ TEST_CASE(one_full_disk_goes_unnoticed) {
 /* The values fit into half of the reserve of c, which their writes must leave
  * alone once a knows that c is full. Without a, a read needs c to take them,
  * and a write has no chance. */
-TEST_CASE(nothing_waits_for_the_room_of_a_node_that_is_down) {
+DISK_TEST_CASE(nothing_waits_for_the_room_of_a_node_that_is_down, EVERYWHERE) {
     struct batch missed = {"/missed/", 400, 20000};
 
     cluster_start_on_small_disks("abc");
@@ -138,7 +138,8 @@ TEST_CASE(nothing_waits_for_the_room_of_a_node_that_is_down) {
 /* The largest log of c has twice the reserve, so its copy takes more than c has
  * to spare. Without a, each request needs c. We hold the compaction up near its
  * end, and then while its old file is being closed. */
-TEST_CASE(reads_deletes_and_expiry_work_while_a_full_node_compacts) {
+DISK_TEST_CASE(reads_deletes_and_expiry_work_while_a_full_node_compacts,
+               EVERYWHERE) {
     const char *const faults[] = {"hanging-copy", "hanging-close"};
     const struct batch stored[] = {{"/s0/", 50, 100}, {"/s1/", 50, 100}};
     const struct batch read[] = {{"/r0/", 50, 100}, {"/r1/", 50, 100}};
@@ -147,7 +148,7 @@ TEST_CASE(reads_deletes_and_expiry_work_while_a_full_node_compacts) {
     cluster_create();
     disk_create(c, 400);
     cluster_add("abc");
-    char *huge_key = put_into_log(c, 0, 9);
+    char *huge_key = put_into_log(c, 0, 9, random_text(16 * MIB, 100));
     http_expect(c, "PUT /expiring", "TTL: 200\r\n", "value", 200);
     for (size_t i = 0; i < COUNT(faults); i++)
         batch_put(c, stored[i]);
@@ -181,9 +182,10 @@ TEST_CASE(reads_deletes_and_expiry_work_while_a_full_node_compacts) {
 }
 
 /* The client fills the disks itself, so deletes can free them. */
-TEST_CASE(two_full_disks_refuse_writes_until_keys_are_deleted) {
+DISK_TEST_CASE(two_full_disks_refuse_writes_until_keys_are_deleted,
+               EVERYWHERE) {
     enum { VALUES = 20 };
-    char *value = repeated('v', 2 * MIB);
+    char *value = random_text(2 * MIB, 100);
 
     cluster_start_on_small_disks("abc");
     disk_leave(b, 96);
@@ -208,7 +210,8 @@ TEST_CASE(two_full_disks_refuse_writes_until_keys_are_deleted) {
 
 /* These writes get 504, and reach only node a, or only node b. The others then
  * have no room for them, not even for a tombstone of a key that they lack. */
-TEST_CASE(full_cluster_is_read_exported_and_joined_despite_failed_writes) {
+DISK_TEST_CASE(full_cluster_is_read_exported_and_joined_despite_failed_writes,
+               EVERYWHERE) {
     cluster_start_on_small_disks("abc");
     put(a, "/replaced", "kept-1");
     put(a, "/expired", "kept-2");
@@ -256,7 +259,7 @@ TEST_CASE(full_cluster_is_read_exported_and_joined_despite_failed_writes) {
 
 /* The old nodes are full, so the move can end only if it sends them no value.
  * What they drop afterwards gives them room again. */
-TEST_CASE(join_needs_room_only_on_the_new_node) {
+DISK_TEST_CASE(join_needs_room_only_on_the_new_node, EVERYWHERE) {
     struct batch stored = {"/stored/", 320, MIB / 4};
 
     /* With these names, placing all partitions anew would need full nodes. */
@@ -282,7 +285,7 @@ TEST_CASE(join_needs_room_only_on_the_new_node) {
 
 /* Node c never gets these values, but is sent their tombstones. If those took
  * the last of its space, it could never compact a log again. */
-TEST_CASE(full_node_keeps_room_for_a_compaction) {
+DISK_TEST_CASE(full_node_keeps_room_for_a_compaction, EVERYWHERE) {
     char *key = repeated('k', 1000);
 
     cluster_start_on_small_disks("abc");
@@ -294,7 +297,8 @@ TEST_CASE(full_node_keeps_room_for_a_compaction) {
 
 /* Node c refuses the tombstones of the many keys that it has never had. That
  * must not keep the walks from bringing it the few that free its space. */
-TEST_CASE(full_node_that_has_missed_deletes_gets_its_space_back) {
+DISK_TEST_CASE(full_node_that_has_missed_deletes_gets_its_space_back,
+               EVERYWHERE) {
     struct batch stored = {"/stored/", 40, MIB / 2};
 
     cluster_start_on_small_disks("abc");
@@ -310,7 +314,7 @@ TEST_CASE(full_node_that_has_missed_deletes_gets_its_space_back) {
 
 /* After its restart, c no longer knows who holds its tombstone. It finds a
  * newer value that it cannot store, and must not fetch that in every walk. */
-TEST_CASE(full_node_with_an_old_tombstone_stays_idle) {
+DISK_TEST_CASE(full_node_with_an_old_tombstone_stays_idle, EVERYWHERE) {
     cluster_start_on_small_disks("abc");
     put(a, "/deleted", NULL);
     WAIT_UNTIL(node_stores(c, "deleted"));
@@ -323,7 +327,8 @@ TEST_CASE(full_node_with_an_old_tombstone_stays_idle) {
 
 /* Only a has the new value, and is slow to send it. The read must wait for a,
  * because b and the full node c cannot make a quorum of holders. */
-TEST_CASE(read_waits_for_a_slow_holder_if_another_replica_is_full) {
+DISK_TEST_CASE(read_waits_for_a_slow_holder_if_another_replica_is_full,
+               EVERYWHERE) {
     cluster_start_on_small_disks("abc");
     disk_fill(c, 20);
     put(a, "/key", "old");

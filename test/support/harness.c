@@ -34,7 +34,13 @@
 #define PORT_FIRST 12000
 #define PORT_COUNT 20000
 
+struct test {
+    void (*function)(void);
+    const char *file_system;
+};
+
 static struct sandbox {
+    const char *file_system; /* For disk_create(). */
     bool has_failed;
     FILE *cleaner; /* The pipe to the cleaner. */
     struct node nodes[NODE_LIMIT];
@@ -71,6 +77,15 @@ char *text(const char *format, ...) {
 
 char *repeated(char byte, size_t count) {
     return memset(calloc(count + 1, 1), byte, count);
+}
+
+char *random_text(size_t count, size_t percent) {
+    char *string = repeated('v', count);
+
+    for (size_t i = 0; i < count; i++)
+        if (i % 1000 < 10 * percent)
+            string[i] = (char)(1 + random() % 255);
+    return string;
 }
 
 bool is_one_line(const char *string) {
@@ -367,6 +382,31 @@ char *node_damage(const struct node *node, const char *value) {
     return log;
 }
 
+/* Without the sync, btrfs would not count the latest changes yet. */
+size_t disk_free_bytes(const struct node *node) {
+    struct statvfs disk;
+
+    MUST("sync -f %s/", node->name);
+    assert_int_equal(statvfs(node->name, &disk), 0);
+    return disk.f_bavail * disk.f_frsize;
+}
+
+/* Let a file grow or shrink until so much of a node's disk is free. `name` is
+ * relative to the node's directory. */
+static void disk_occupy(const struct node *node, const char *name,
+                        size_t free_mib) {
+    char *path = text("%s/%s", node->name, name);
+    long excess_bytes = (long)disk_free_bytes(node) - (long)(free_mib * MIB);
+
+    /* XFS wants free space for all of a range, even for what a file has. */
+    if (excess_bytes > 0)
+        MUST("touch %s && fallocate -o $(stat -c %%s %s) -l %ld %s", path, path,
+             excess_bytes, path);
+    else
+        MUST("truncate -s %+ld %s && test -s %s", excess_bytes, path, path);
+    MUST("sync -f %s", path);
+}
+
 /* The disk is in the mount namespace of a process that only sleeps, and so it
  * vanishes with that process, as does its loop device. The node's directory is
  * a link that reaches the disk through /proc. */
@@ -375,33 +415,61 @@ static void disk_mount(const struct node *node, const char *unshare,
     if (shell("mkdir -p disk && %s mount %s disk 2>mount.log", unshare,
               arguments) != 0)
         test_skip(reason_to_skip);
-    process_start("exec %s sh -ec 'mount %s disk; ln -s /proc/$$/cwd/disk %s;"
-                  " exec sleep 600'",
+    process_start("exec %s sh -ec 'mount %s disk; mkdir disk/data;"
+                  " ln -s /proc/$$/cwd/disk/data %s; exec sleep 600'",
                   unshare, arguments, node->name);
     WAIT_UNTIL(access(node->name, F_OK) == 0);
 }
 
-void disk_create(const struct node *node, int size_mib) {
-    disk_mount(node, "unshare -rm", text("-t tmpfs -o size=%dm none", size_mib),
-               "this system does not allow `unshare -rm mount`");
+/* These are the file systems besides tmpfs. nodatacow does what `chattr +C`
+ * does. btrfs brings its free space up to date at each commit, and the usual 30
+ * seconds between those would try our patience. */
+static const struct image_type {
+    const char *name, *mkfs, *mkfs_options, *mount_options;
+} image_types[] = {
+    {"ext4", "mkfs.ext4", "-b 4096 -m 0", "loop"},
+    {"xfs", "mkfs.xfs", "", "loop"},
+    {"btrfs", "mkfs.btrfs", "", "loop,commit=10"},
+    {"btrfs-nocow", "mkfs.btrfs", "", "loop,commit=10,nodatacow"},
+    {"btrfs-zstd", "mkfs.btrfs", "", "loop,commit=10,compress=zstd:1"}};
+
+static const struct image_type *image_type_named(const char *name) {
+    for (size_t i = 0; i < COUNT(image_types); i++)
+        if (strcmp(image_types[i].name, name) == 0)
+            return &image_types[i];
+    fail_msg("there is no file system named %s", name);
+    return NULL;
 }
 
-void disk_create_xfs(const struct node *node, int size_mib) {
-    test_needs("mkfs.xfs");
-    MUST("mkfs.xfs -q -d file,name=%s.xfs,size=%dm", node->name, size_mib);
-    disk_mount(node, "unshare -m", text("-o loop %s.xfs", node->name),
-               "mounting XFS needs root, loop devices and a kernel with XFS");
+/* Each file system keeps another part of its image for itself, and XFS needs at
+ * least 300 MiB. So we make the image too large, and occupy the rest. */
+static void disk_create_in_image(const struct node *node, size_t free_mib) {
+    const struct image_type *type = image_type_named(sandbox.file_system);
+    char *image = text("%s.image", node->name);
+
+    test_needs(type->mkfs);
+    MUST("truncate -s %zum %s && %s -q %s %s >mkfs.log 2>&1", free_mib + 300,
+         image, type->mkfs, type->mkfs_options, image);
+    disk_mount(node, "unshare -m", text("-o %s %s", type->mount_options, image),
+               text("mounting %s needs root, loop devices and a kernel that "
+                    "supports it",
+                    type->name));
+    disk_occupy(node, "../ballast", free_mib);
+}
+
+void disk_create(const struct node *node, size_t free_mib) {
+    if (strcmp(sandbox.file_system, "tmpfs") == 0)
+        disk_mount(node, "unshare -rm",
+                   text("-t tmpfs -o size=%zum none", free_mib),
+                   "this system does not allow `unshare -rm mount`");
+    else
+        disk_create_in_image(node, free_mib);
 }
 
 void disk_leave(const struct node *node, size_t free_mib) {
     enum { LONGER_THAN_A_TICK_MS = 150 };
-    struct statvfs disk;
 
-    assert_int_equal(statvfs(node->name, &disk), 0);
-    long free_bytes = (long)(disk.f_bavail * disk.f_frsize);
-    MUST("file=%s/other.data && truncate -s %+ld $file &&"
-         " fallocate -l $(stat -c %%s $file) $file",
-         node->name, free_bytes - (long)(free_mib * MIB));
+    disk_occupy(node, "other.data", free_mib);
 
     /* The node may have measured the disk halfway through that change. Once
      * its next tick is due, it measures again before it answers a request. */
@@ -647,8 +715,9 @@ void expect_read(const struct node *node, const char *key, const char *value) {
     response_free(got);
 }
 
-char *put_into_log(const struct node *node, int partition, int count) {
-    char *value = repeated('v', 16 * MIB), *key = NULL;
+char *put_into_log(const struct node *node, int partition, int count,
+                   const char *value) {
+    char *key = NULL;
 
     for (int i = 0; count > 0; i++) {
         key = text("/huge%d", i);
@@ -660,7 +729,6 @@ char *put_into_log(const struct node *node, int partition, int count) {
         WAIT_UNTIL(http_status(node, text("PUT %s", key), value) == 200);
         count--;
     }
-    free(value);
     return key;
 }
 
@@ -740,10 +808,11 @@ static int sandbox_destroy(void **state) {
 
 /* A failed assertion jumps out of this function, and leaves has_failed set. */
 static void test_run(void **state) {
-    void (**function)(void) = *state;
+    const struct test *test = *state;
 
+    sandbox.file_system = test->file_system;
     sandbox.has_failed = true;
-    (*function)();
+    test->function();
     for (int i = 0; i < sandbox.node_count; i++) {
         if (sandbox.nodes[i].pid != 0)
             node_kill(&sandbox.nodes[i]);
@@ -766,14 +835,30 @@ void test_needs(const char *program) {
 static struct CMUnitTest tests[TESTS_MAX];
 static size_t test_count;
 
-void test_register(const char *name, void (*function)(void)) {
-    static void (*functions[TESTS_MAX])(void);
+static bool has_word(const char *words, const char *word) {
+    return strstr(text(" %s ", words), text(" %s ", word)) != NULL;
+}
 
+void test_register(const char *name, void (*function)(void),
+                   const char *file_systems) {
+    const char *wanted = setting("FILE_SYSTEM", NULL);
+    const char *file_system = "tmpfs";
+
+    if (wanted != NULL) {
+        if (file_systems == NULL || !has_word(file_systems, wanted))
+            return;
+        file_system = wanted;
+    } else if (file_systems != NULL) {
+        file_system = strndup(file_systems, strcspn(file_systems, " "));
+    }
+    if (file_systems != NULL)
+        name = text("%s_on_%s", name, file_system);
+
+    static struct test states[TESTS_MAX];
     assert(test_count < TESTS_MAX);
-    functions[test_count] = function;
-    tests[test_count] =
-        (struct CMUnitTest){name, test_run, sandbox_create, sandbox_destroy,
-                            &functions[test_count]};
+    states[test_count] = (struct test){function, file_system};
+    tests[test_count] = (struct CMUnitTest){
+        name, test_run, sandbox_create, sandbox_destroy, &states[test_count]};
     test_count++;
 }
 
@@ -799,6 +884,10 @@ int main(void) {
 
     if (absolute == NULL) {
         perror(server);
+        return 1;
+    }
+    if (!has_word(EVERYWHERE, setting("FILE_SYSTEM", "tmpfs"))) {
+        fputs("FILE_SYSTEM must be one of: " EVERYWHERE "\n", stderr);
         return 1;
     }
     environment_clean();

@@ -8,10 +8,11 @@
  *
  * These environment variables are optional:
  *
- *     ESTORAJE   the server to test; the default is ./estoraje
- *     ONLY       a pattern with * and ? that selects tests by name
- *     KEEP       if it is not empty, the sandboxes are kept
- *     NO_SKIP    if it is not empty, a test fails instead of being skipped
+ *     ESTORAJE      the server to test; the default is ./estoraje
+ *     ONLY          a pattern with * and ? that selects tests by name
+ *     FILE_SYSTEM   run only the tests that list this one; see DISK_TEST_CASE
+ *     KEEP          if it is not empty, the sandboxes are kept
+ *     NO_SKIP       if it is not empty, a test fails instead of being skipped
  *
  * Variables that configure etcd, etcdctl or a proxy are removed from the
  * environment, so the user's settings cannot affect a test.
@@ -47,14 +48,25 @@
 /* ---- Tests */
 
 /* Define a test, and register it for the harness's main(). The body follows. */
-#define TEST_CASE(name)                                              \
+#define TEST_CASE(name) DISK_TEST_CASE(name, NULL)
+
+/* Define a test that holds on some file systems, whose names are separated by
+ * spaces. disk_create() uses the one that $FILE_SYSTEM names, or else the first
+ * one. `make test-file-systems` goes through all of them. */
+#define DISK_TEST_CASE(name, file_systems)                           \
     static void name(void);                                          \
     __attribute__((constructor)) static void name##_register(void) { \
-        test_register(#name, name);                                  \
+        test_register(#name, name, file_systems);                    \
     }                                                                \
     static void name(void)
 
-void test_register(const char *name, void (*function)(void));
+/* btrfs reports its space late, so some promises hold only on the others. */
+#define ON_BTRFS     "btrfs-nocow btrfs btrfs-zstd"
+#define EXCEPT_BTRFS "tmpfs ext4 xfs"
+#define EVERYWHERE   EXCEPT_BTRFS " " ON_BTRFS
+
+void test_register(const char *name, void (*function)(void),
+                   const char *file_systems);
 
 /* End the current test as skipped, and say why. */
 void test_skip(const char *reason);
@@ -87,6 +99,10 @@ __attribute__((format(printf, 1, 2))) char *text(const char *format, ...);
 
 /* Return a new string of `count` equal bytes. */
 char *repeated(char byte, size_t count);
+
+/* Return a new string of `count` bytes, of which so many percent are random. A
+ * file system that compresses needs room only for those. */
+char *random_text(size_t count, size_t percent);
 
 /* Return whether a string is some text and then its only newline. */
 bool is_one_line(const char *string);
@@ -195,10 +211,13 @@ char *node_log_with(const struct node *node, const char *part);
 /* Change a byte of a value in a node's data log, and return the log's path. */
 char *node_damage(const struct node *node, const char *value);
 
-/* Give a node that has not started yet a disk of this size. The test is skipped
- * if the system does not allow that. The first form makes a tmpfs. */
-void disk_create(const struct node *node, int size_mib);
-void disk_create_xfs(const struct node *node, int size_mib);
+/* Give a node that has not started yet a disk with so much free space. It has
+ * the file system of a DISK_TEST_CASE, and is otherwise a tmpfs. The test is
+ * skipped if the system does not allow that. */
+void disk_create(const struct node *node, size_t free_mib);
+
+/* Return the free space of that disk, once all that it holds is synced. */
+size_t disk_free_bytes(const struct node *node);
 
 /* Let another program's file, NAME/other.data, grow or shrink until so much of
  * that disk is free. If the node is running, wait until it has noticed. */
@@ -276,9 +295,9 @@ struct response http_expect(const struct node *node, const char *line,
 void put(const struct node *node, const char *key, const char *value);
 void expect_read(const struct node *node, const char *key, const char *value);
 
-/* Store `count` values of 16 MiB in the log of one partition, and return the
- * key of the last. */
-char *put_into_log(const struct node *node, int partition, int count);
+/* Store a value under `count` keys of one partition, and return the last. */
+char *put_into_log(const struct node *node, int partition, int count,
+                   const char *value);
 
 /* Let curl make `count` requests, 32 at a time, and return their statuses, one
  * per line. `line` is followed by 0, 1, 2 and so on. `options` are for curl. */
