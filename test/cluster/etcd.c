@@ -372,6 +372,16 @@ TEST_CASE(key_in_the_url_names_the_cluster) {
     assert_false(node_stores(a, "second") || node_stores(d, "first"));
 }
 
+/* To a node, a request that is meant for etcd looks much like a write. */
+TEST_CASE(node_that_is_named_as_etcd_stores_nothing) {
+    cluster_start("ab");
+    c->flags = text("-etcd http://127.0.0.1:%d", a->port);
+    node_spawn(c);
+    WAIT_UNTIL(node_logged(c, "cannot use etcd") > 0);
+    expect_read(b, "/?list", "");
+    assert_int_equal(node_logged(c, "is not etcd"), 1);
+}
+
 /* Act as a member of etcd that sends some text, and closes the connection. */
 static void impostor_answer(int listener, const char *answer) {
     char request[4096];
