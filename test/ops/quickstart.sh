@@ -142,6 +142,43 @@ step "make start returns, although Apple's make waits for the end of a pipe that
 run timeout 60 sh -c '.ops/cluster.sh start 3>&1 4>&1 | cat'
 run make stop
 
+# change_release TEXT: Change the program, as a learner would.
+change_release() { sed -i "s/^#define RELEASE .*/#define RELEASE $1/" estoraje.c; }
+
+# all_run RELEASE
+all_run() { prints 3 sh -c "curl -s 'localhost:[8000-8002]' | grep -c '$1'"; }
+
+# restarts_nothing COMMAND
+restarts_nothing() {
+    ids=$(cat data/*.pid)
+    run sh -c "$1 >/run/started 2>&1 && ! grep Restarting /run/started"
+    run prints "$ids" cat data/*.pid
+}
+
+# start_runs_a_change RELEASE
+start_runs_a_change() {
+    run make start
+    run curl -f -d "$1" localhost:8000/kept
+    change_release "\"$1\""
+    run sh -c 'make start CFLAGS=-O0 >/run/started'
+    run grep 'Restarting.*: node1 node2 node3$' /run/started
+    run all_run "$1"
+    run prints "$1" curl -s localhost:8002/kept
+    restarts_nothing 'make start'
+
+    change_release mistake
+    restarts_nothing '! make start'
+    run all_run "$1"
+
+    # This builds the same program again.
+    change_release "\"$1\""
+    restarts_nothing 'make start CFLAGS=-O0'
+    run make stop
+}
+
+step "make start restarts the nodes after a change, but only after one that compiles"
+start_runs_a_change first-change
+
 # From here on, the script takes its path for systems without /proc.
 sed -i 's,-d /proc/self ,-d /missing ,' .ops/cluster.sh /run/second/.ops/cluster.sh
 run grep 'has_proc.*/missing' .ops/cluster.sh
@@ -177,6 +214,9 @@ disable lsof
 stale_id_does_no_harm
 stop_waits_for_the_nodes
 rm /run/bin/lsof
+
+step "Without /proc, make start restarts the nodes after a change too"
+start_runs_a_change second-change
 
 step "Without /proc, make start starts afresh after data/ has been deleted"
 run make start
