@@ -179,6 +179,17 @@ start_runs_a_change() {
 step "make start restarts the nodes after a change, but only after one that compiles"
 start_runs_a_change first-change
 
+# The script of such a version leaves the files data/*.build as they are.
+step "make start also restarts the nodes that a checkout of an earlier version has started"
+mkdir /run/builds && cp data/*.build /run/builds
+change_release '"earlier"'
+run make start CFLAGS=-O0
+cp /run/builds/* data
+change_release '"first-change"'
+run make start CFLAGS=-O0
+run all_run first-change
+run make stop
+
 # From here on, the script takes its path for systems without /proc.
 sed -i 's,-d /proc/self ,-d /missing ,' .ops/cluster.sh /run/second/.ops/cluster.sh
 run grep 'has_proc.*/missing' .ops/cluster.sh
