@@ -38,7 +38,7 @@ CLUSTER_TESTS := $(patsubst test/cluster/%.c,cluster_%,$(wildcard test/cluster/*
 NAMES         := $(filter-out %_floods %_soak,$(CLUSTER_TESTS)) $(NODE_TESTS)
 JOBS          ?= 6
 
-# `make test` runs a test of full disks on one file system, most often tmpfs.
+# `make test` runs a DISK_TEST_CASE on one file system, most often tmpfs.
 # `make test-file-systems` runs it on each of these that the test lists.
 FILE_SYSTEMS ?= tmpfs ext4 xfs btrfs btrfs-nocow btrfs-zstd
 
@@ -60,7 +60,8 @@ test-threads: platform
 	@$(MAKE) -s SANITIZE='-O1 -fsanitize=thread' test-cluster_failures test-cluster_etcd
 test-file-systems: platform
 	@for name in $(FILE_SYSTEMS); do echo "On $$name:"; \
-	    FILE_SYSTEM=$$name $(MAKE) -s -j2 test-space test-cluster_space || exit 1; done
+	    FILE_SYSTEM=$$name $(MAKE) -s -j2 test-space test-cluster_space test-process \
+	    || exit 1; done
 soak: build/test/cluster_soak plain-server
 	@ESTORAJE='$(PLAIN)' test/cluster/soak.sh
 test-sim: platform

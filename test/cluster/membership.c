@@ -75,6 +75,20 @@ TEST_CASE(damaged_id_or_view_and_a_wrong_name_are_refused) {
     }
 }
 
+/* On another port, the second process would pass for b at a new address. b has
+ * saved a view since the file was deleted, which must not release its lock. */
+TEST_CASE(second_process_cannot_take_the_directory_of_a_member) {
+    cluster_start("ab");
+    MUST("rm b/lock");
+    cluster_add("c");
+    load_start("ab", SLOW);
+    d->flags = text("%s -name b -dataPath b", d->flags);
+    node_spawn(d);
+    expect_exit(d, 1, text("process %d\n", (int)b->pid));
+    load_finish();
+    assert_true(cluster_is_settled());
+}
+
 /* Each node stays in the view, although it is killed once it has got in. */
 TEST_CASE(cluster_takes_32_nodes_and_no_more) {
     cluster_create();

@@ -1,6 +1,7 @@
 /*
  * process.c - A node as a process: its command line, its log lines, the
- * environment that it is started in, and how it stops.
+ * environment that it is started in, the lock on its directory, and how it
+ * stops.
  */
 #include "../support/harness.h"
 
@@ -142,6 +143,104 @@ TEST_CASE(limit_on_open_files_that_is_too_low_is_named) {
 
     node->prefix = "sh -c 'ulimit -n 64 && exec \"$@\"' sh";
     expect_refusal(node, "", 1, "raise the limit on open files to 10240");
+}
+
+/* ---- One process in a directory */
+
+/* Return a node that is not running yet, and has the directory of node a. */
+static struct node *intruder_new(const char *name) {
+    struct node *node = node_new(name);
+
+    node->flags = "-dataPath a";
+    return node;
+}
+
+static void expect_exit_because_of(struct node *intruder,
+                                   const struct node *owner) {
+    expect_exit(intruder, 1, text("process %d\n", (int)owner->pid));
+}
+
+/* The intruder must name the owner, and leave the directory as it is. We
+ * suspend the owner, so that only the intruder could change anything. */
+static void expect_kept_out(struct node *intruder, const struct node *owner) {
+    kill(owner->pid, SIGSTOP);
+    WAIT_UNTIL(shell("grep -h ^State /proc/%d/task/*/status | grep -qv stopped",
+                     (int)owner->pid) != 0);
+    MUST("rm -rf before && cp -R a/ before");
+    node_spawn(intruder);
+    expect_exit_because_of(intruder, owner);
+    MUST("diff -r before a/");
+    kill(owner->pid, SIGCONT);
+}
+
+/* A compaction syncs the directory, which must not release the lock. */
+DISK_TEST_CASE(directory_stays_locked_without_the_file_lock, EVERYWHERE) {
+    struct node *owner = node_new("a"), *intruder = intruder_new("b");
+
+    disk_create(owner, 128);
+    node_start(owner);
+    put(owner, "/key", "1");
+    expect_kept_out(intruder, owner);
+    MUST("mv a/lock a/leftover");
+    expect_kept_out(intruder, owner);
+
+    put(owner, "/garbage", repeated('v', 4 * MIB));
+    put(owner, "/garbage", NULL);
+    WAIT_UNTIL(node_metric(owner, "log_bytes") < MIB);
+    MUST("rm a/leftover");
+    intruder->port = owner->port;
+    expect_kept_out(intruder, owner);
+
+    put(owner, "/key", "2");
+    node_kill(owner);
+    node_start(intruder);
+    expect_read(intruder, "/key", "2");
+}
+
+/* Node b has locked the file, and stalls before it locks the directory. That
+ * keeps c out. Once the file is gone, a gets in, and b must find that out. */
+TEST_CASE(one_of_the_processes_that_start_together_gets_the_directory) {
+    struct node *b = intruder_new("b"), *c = intruder_new("c");
+
+    node_fault(b, "hanging-lock", true);
+    node_spawn(b);
+    node_await_hang(b, "hanging-lock");
+    node_spawn(c);
+    expect_exit_because_of(c, b);
+
+    MUST("rm a/lock");
+    struct node *a = node_run("");
+    node_fault(b, "hanging-lock", false);
+    expect_exit_because_of(b, a);
+    put(a, "/key", "1");
+}
+
+/* Node a has only the file to go by, and so do the versions before 5.8. */
+TEST_CASE(file_lock_is_enough_where_a_directory_cannot_be_locked) {
+    struct node *a = node_new("a"), *b = intruder_new("b");
+
+    node_fault(a, "no-directory-lock", true);
+    node_start(a);
+    put(a, "/key", "1");
+    expect_kept_out(b, a);
+
+    node_kill(a);
+    node_start(b);
+    expect_kept_out(a, b);
+    expect_read(b, "/key", "1");
+}
+
+/* The owner has no ID in the intruder's namespace, and Linux reports 0. */
+TEST_CASE(process_in_another_container_is_kept_out_too) {
+    struct node *intruder = intruder_new("b");
+
+    if (shell("unshare -rpf true 2>/dev/null") != 0)
+        test_skip("unshare cannot create a namespace for process IDs");
+    node_run("");
+    MUST("rm a/lock");
+    intruder->prefix = "unshare -rpf";
+    node_spawn(intruder);
+    expect_exit(intruder, 1, "another process is using a; check -dataPath\n");
 }
 
 /* ---- Log lines */

@@ -7,9 +7,11 @@
  *
  *     failing-sync, failing-write, failing-read   the call fails with EIO
  *     no-directory-sync                           fsync() fails with EINVAL
+ *     no-directory-lock                           so does a directory's lock
  *     hanging-sync, hanging-read                  the call waits while it is on
  *     hanging-copy     so does the sync of a compaction's copy of over 100 MiB
  *     hanging-close    so does closing a deleted file of over 100 MiB
+ *     hanging-lock     so does taking a lock on a directory
  *     slow-sync        a sync takes three seconds
  *     slow-disk        a sync takes as long as a disk of 20 MB/s needs for all
  *                      that the process has written, to whichever file
@@ -51,6 +53,7 @@
 #include <poll.h>
 #include <pthread.h>
 #include <signal.h>
+#include <stdarg.h>
 #include <stdatomic.h>
 #include <stdbool.h>
 #include <stdio.h>
@@ -151,9 +154,13 @@ int close(int fd) {
     return REAL(close)(fd);
 }
 
-int fsync(int fd) {
+static bool is_directory(int fd) {
     struct stat info;
 
+    return fstat(fd, &info) == 0 && S_ISDIR(info.st_mode);
+}
+
+int fsync(int fd) {
     kill_if_due();
     if (is_huge_file(fd, "/compacting"))
         hang_if("hanging-copy");
@@ -163,8 +170,7 @@ int fsync(int fd) {
         slow_disk_flush();
         return 0;
     }
-    if (is_on("no-directory-sync") && fstat(fd, &info) == 0 &&
-        S_ISDIR(info.st_mode))
+    if (is_on("no-directory-sync") && is_directory(fd))
         return failure(EINVAL);
     if (is_on("slow-sync"))
         sleep(SLOW_SECONDS);
@@ -187,7 +193,21 @@ static void trace_add(const char *event) {
     fclose(trace);
 }
 
-/* A program that asks for 64-bit offsets calls these three by these names. */
+/* A program that asks for 64-bit offsets calls these four by these names. */
+int fcntl64(int fd, int command, ...) {
+    bool is_about_locks = command == F_GETLK || command == F_SETLK;
+    va_list arguments;
+
+    va_start(arguments, command);
+    void *argument = va_arg(arguments, void *);
+    va_end(arguments);
+    if (command == F_SETLK && is_directory(fd))
+        hang_if("hanging-lock");
+    if (is_about_locks && is_directory(fd) && is_on("no-directory-lock"))
+        return failure(EINVAL);
+    return REAL(fcntl64)(fd, command, argument);
+}
+
 int posix_fadvise64(int fd, off64_t offset, off64_t len, int advice) {
     off64_t end = len == 0 ? LLONG_MAX : offset + len;
     bool has_damage = offset <= DAMAGE_OFFSET && DAMAGE_OFFSET < end;
