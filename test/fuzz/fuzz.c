@@ -785,13 +785,13 @@ int fake_poll(struct pollfd *fds, nfds_t count, int timeout_ms) {
 /* Start a node, and return when it exits or crashes, or the input ends. */
 static void process_run(void) {
     char name[] = "-name=a", etcd[] = "-etcd=http://etcd:2379";
-    char *args[] = {"estoraje", name, target->is_cluster ? etcd : NULL, NULL};
+    char *args[] = {"estoraje", target->is_cluster ? etcd : NULL, name, NULL};
 
     process_reset();
     file_load("01.log", &log_at_start);
     had_corrupt_file = file_find("01.corrupt") >= 0;
     if (setjmp(end_of_process) == 0)
-        fake_exit(server_main(target->is_cluster ? 3 : 2, args));
+        fake_exit(server_main(target->is_cluster ? 3 : 1, args));
 }
 
 /* Run an input, with empty logs and a view that has a and b. */

@@ -310,9 +310,9 @@ TEST_CASE(listing_shows_the_size_of_each_value_on_request) {
 TEST_CASE(standalone_node_describes_itself_and_cannot_be_removed) {
     STEPS({"GET /", "", 200, NULL, "?list"},
           {"GET /_health", "", 200},
-          {"GET /_nodes/any/key", "", 200, NULL, "\"a\""},
+          {"GET /_nodes/any/key", "", 200, NULL, "\"standalone\""},
           {"GET /_cluster_status", "", 200, NULL, "\"Ready\""},
-          {"DELETE /_nodes/delete/a", "", 409},
+          {"DELETE /_nodes/delete/standalone", "", 409},
           {"DELETE /_nodes/delete/b", "", 404, NULL, "node"},
           {"GET /_ready", "", 200});
 }

@@ -35,9 +35,12 @@ TEST_CASE(bad_command_line_is_named_and_changes_nothing) {
         {"-port 80x", "-port"},
         {"-port '80\n80'", "-port"},
         {"-sync often", "-sync"},
-        {"-name 'a\"b'", "-name"},
-        {"-name 'a b'", "-name"},
-        {text("-name %s", repeated('n', 1000)), "-name"},
+        {"-etcd http://a:1 -name 'a\"b'", "-name"},
+        {"-etcd http://a:1 -name 'a b'", "-name"},
+        {text("-etcd http://a:1 -name %s", repeated('n', 1000)), "-name"},
+        {"-name d -host 127.0.0.4", "-etcd"},
+        {"-name standalone", "-etcd"},
+        {"-replace", "-etcd"},
         {"-host a/b", "-host"},
         {"-etcd nonsense", "-etcd"},
         {"-etcd ''", "-etcd"},
@@ -61,7 +64,7 @@ TEST_CASE(bad_command_line_is_named_and_changes_nothing) {
         assert_int_not_equal(access("a", F_OK), 0);
     }
 
-    /* The harness gives each node a name, so this case needs the shell. */
+    /* The harness adds -name to -etcd, so this case needs the shell. */
     assert_int_equal(shell("\"$ESTORAJE\" -etcd http://a:1 2>error.log"), 2);
     MUST("grep -qe -name error.log");
 }
@@ -77,10 +80,10 @@ TEST_CASE(help_lists_each_flag) {
 }
 
 TEST_CASE(flags_may_have_two_dashes_or_an_equals_sign) {
-    struct node *node = node_run("--name=other --dataPath 'a b' -sync=second");
+    struct node *node = node_run("--debug --dataPath 'a b' --sync=second");
 
-    assert_non_null(
-        strstr(http(node, "GET /_nodes/k", "", NULL).body, "other"));
+    put(node, "/loud", "1");
+    WAIT_UNTIL(node_logged(node, "loud") == 1);
     assert_int_equal(access("a b/00.log", F_OK), 0);
 }
 

@@ -12,6 +12,8 @@ replace() {
     on "$1" '! grep -e -replace /etc/default/estoraje'
 }
 
+list_names() { sh -c "$(code '.[].name')" | sort | xargs; }
+
 step "The alerts"
 code scrape_configs >.ops/prometheus.yml
 run sh -c "cd .ops && $(code promtool)"
@@ -41,6 +43,12 @@ on c "$(code 'make install') && $(code 'systemctl restart estoraje')"
 on c "$(code 'retry-delay' | sed s/10.0.0.1/10.0.0.3/)"
 eventually is_healthy 'a b c'
 
+step "A node whose flags lack -etcd does not start"
+on d "$(code 'systemctl enable' | sed 's/-name a .*2379/-name d -host 10.0.0.4/')"
+eventually grep 'require -etcd' /run/d/var/estoraje.log
+on d 'systemctl stop estoraje'
+run prints 'a b c' list_names
+
 step "Adding a node, whose missing bytes show while its full disk holds up the move"
 data=/run/d/var/lib/private/estoraje
 mkdir -p $data && mount -t tmpfs -o size=32m none $data
@@ -48,6 +56,7 @@ set_up d
 eventually sh -c "($(code 'for node in')) | grep '^estoraje_missing_bytes [1-9]'"
 run mount --options-mode ignore -o remount,size=256m $data
 eventually is_healthy 'a b c d'
+run prints 'a b c d' list_names
 run has_keys d old
 
 step "Removing a node"

@@ -238,6 +238,8 @@ struct node *node_new(const char *name) {
 void node_spawn(struct node *node) {
     const char *name = node->name;
     const char *preload = "";
+    bool has_etcd = strstr(node->flags, "-etcd") != NULL;
+    const char *name_flag = has_etcd ? text("-name %s", name) : "";
     char *log = text("%s.log", name);
 
     EXPECT(node->pid == 0, "node %s has been started already", name);
@@ -253,8 +255,8 @@ void node_spawn(struct node *node) {
             text("env LD_PRELOAD=./faults.so FAULTS=\"$SANDBOX/%s\"", name);
     }
     node->pid = process_start("exec >%s 2>&1; exec %s %s \"$ESTORAJE\""
-                              " -name %s -port %d -dataPath %s %s",
-                              log, preload, node->prefix, name, node->port,
+                              " %s -port %d -dataPath %s %s",
+                              log, preload, node->prefix, name_flag, node->port,
                               name, node->flags);
 }
 

@@ -151,7 +151,7 @@ struct node {
 
     /* These are shell text, which a test may set before it starts the node. */
     const char *prefix;   /* Before the program: "env A=b", "unshare -r". */
-    const char *flags;    /* After -name, -port and -dataPath. */
+    const char *flags;    /* After -port, -dataPath and, with -etcd, -name. */
     bool can_have_faults; /* Preload faults.c. It is true by default. */
 };
 
