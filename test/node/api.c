@@ -127,6 +127,8 @@ TEST_CASE(keys_have_up_to_1024_bytes) {
 }
 
 TEST_CASE(only_the_paths_of_the_server_are_reserved) {
+    const char *removal = "DELETE /_nodes/delete/{name}";
+
     STEPS({"PUT /", "", 403, "1"},
           {"DELETE /", "", 403},
           {"POST /_health", "", 403, "1"},
@@ -136,8 +138,9 @@ TEST_CASE(only_the_paths_of_the_server_are_reserved) {
           {"PUT /_cluster_status", "", 403, "1"},
           {"PUT /_nodes_discovery", "", 403, "1"},
           {"PUT /_nodes_discovery_plain", "", 403, "1"},
-          {"DELETE /_nodes/a", "", 403},
-          {"PUT /_nodes/delete/a", "", 403, "1"},
+          {"DELETE /_nodes/a", "", 403, NULL, removal},
+          {"PUT /_nodes/delete/a", "", 403, "1", removal},
+          {"POST /_nodes/delete/a", "", 403, NULL, removal},
           {"GET /?list", "", 200, ""},
           {"GET /_next/app.js", "", 404, ""},
           {"PUT /_", "", 200, "1"},
