@@ -17,6 +17,7 @@ list_names() { sh -c "$(code '.[].name')" | sort | xargs; }
 step "The alerts"
 code scrape_configs >.ops/prometheus.yml
 run sh -c "cd .ops && $(code promtool)"
+run promtool test rules test/ops/alerts.yml
 
 step "The nodes have the metrics that the alerts use"
 grep -o 'estoraje_[a-z_]*' .ops/alerts.yml >/run/metrics
