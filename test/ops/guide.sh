@@ -32,6 +32,20 @@ for name in '' /x %2E%2E%2Fkey1 'a%20%22b%5C%0A' '%5B1-2%5D%23%3F+%25%2C%26' %00
     run curl -f -d 123456789 "10.0.0.1:8000/old/$name"
 done
 run prints '10 older' sh -c "$(code 'sort -rn') | sed -n 1p"
+
+# Older versions of curl can exit with 0 although they have skipped a URL, or a
+# delete has failed. This one skips all deletes.
+mkdir /run/careless
+cat >/run/careless/curl <<END
+#!/bin/sh
+case "\$*" in *DELETE*) exit 0 ;; esac
+exec $(command -v curl) "\$@"
+END
+chmod +x /run/careless/curl
+run prints '6 keys are left
+exit code 1' enter a "PATH=/run/careless:\$PATH; ($(code 'prefix=old/')
+    ) || echo exit code \$?"
+
 on a "$(code 'prefix=old/')"
 run prints older curl -s '10.0.0.1:8000/?list&prefix=old'
 run has_keys b old
