@@ -425,7 +425,11 @@ static void disk_mount(const struct node *node, const char *unshare,
 
 /* These are the file systems besides tmpfs. nodatacow does what `chattr +C`
  * does. btrfs brings its free space up to date at each commit, and the usual 30
- * seconds between those would try our patience. */
+ * seconds between those would try our patience.
+ *
+ * Compression must be forced, because some kernels never compress a file whose
+ * first write was small. A new log would then be uncompressed and its copy
+ * compressed, so a compaction would free far more room than a test expects. */
 static const struct image_type {
     const char *name, *mkfs, *mkfs_options, *mount_options;
 } image_types[] = {
@@ -433,7 +437,7 @@ static const struct image_type {
     {"xfs", "mkfs.xfs", "", "loop"},
     {"btrfs", "mkfs.btrfs", "", "loop,commit=10"},
     {"btrfs-nocow", "mkfs.btrfs", "", "loop,commit=10,nodatacow"},
-    {"btrfs-zstd", "mkfs.btrfs", "", "loop,commit=10,compress=zstd:1"}};
+    {"btrfs-zstd", "mkfs.btrfs", "", "loop,commit=10,compress-force=zstd:1"}};
 
 static const struct image_type *image_type_named(const char *name) {
     for (size_t i = 0; i < COUNT(image_types); i++)
