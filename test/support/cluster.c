@@ -222,15 +222,17 @@ static char *batch_key(struct batch batch, int number) {
     return text("%s%05d", batch.prefix, number);
 }
 
-/* Call put() or expect_read() for each key. A value begins with its key. Its
- * period is a prime, so a piece that ends up in the wrong place is noticed. */
+/* Call put() or expect_read() for each key. A value begins with its key. The
+ * rest is random, but the same in each call. So a piece that ends up in the
+ * wrong place is noticed, and a value takes room on a disk that compresses. */
 static void batch_apply(void (*apply)(const struct node *, const char *,
                                       const char *),
                         const struct node *node, struct batch batch) {
     char *value = calloc(batch.len + 1, 1);
+    unsigned seed = 1;
 
     for (size_t i = 0; i < batch.len; i++)
-        value[i] = (char)('!' + i % 89);
+        value[i] = (char)(1 + rand_r(&seed) % 255);
     for (int i = 0; i < batch.count; i++) {
         char *key = batch_key(batch, i);
 
