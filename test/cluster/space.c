@@ -194,6 +194,11 @@ DISK_TEST_CASE(two_full_disks_refuse_writes_until_keys_are_deleted,
     WAIT_UNTIL(node_metric(b, "disk_full") == 1 &&
                node_metric(c, "disk_full") == 1);
 
+    /* The disks are only just full. btrfs reports its space late, so the next
+     * measurement could find room again, unless we take a little more. */
+    disk_fill(b, 62);
+    disk_fill(c, 62);
+
     /* An empty value is no tombstone, and may not use the reserve. */
     http_expect(a, "PUT /refused", "", "", 507);
     http_expect(b, "PUT /refused", "", "value", 507);
