@@ -60,8 +60,8 @@ test-threads: platform
 	@$(MAKE) -s SANITIZE='-O1 -fsanitize=thread' test-cluster_failures test-cluster_etcd
 test-file-systems: platform
 	@for name in $(FILE_SYSTEMS); do echo "On $$name:"; \
-	    FILE_SYSTEM=$$name $(MAKE) -s -j2 test-space test-cluster_space test-process \
-	    || exit 1; done
+	    FILE_SYSTEM=$$name $(MAKE) -s -j2 test-space test-cluster_space \
+	    test-process test-storage || exit 1; done
 soak: build/test/cluster_soak plain-server
 	@ESTORAJE='$(PLAIN)' test/cluster/soak.sh
 test-sim: platform

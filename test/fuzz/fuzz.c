@@ -364,6 +364,12 @@ int fake_access(const char *name) {
     return file_find(name) < 0 ? -1 : 0;
 }
 
+int fake_stat(const char *name, struct stat *info) {
+    int slot = file_find(name);
+
+    return slot < 0 ? -1 : fstat(FIRST_FILE_FD + slot, info);
+}
+
 /* An empty `new_name` deletes the file. */
 int fake_rename(const char *name, const char *new_name) {
     int slot = file_find(name), replaced = file_find(new_name);

@@ -566,17 +566,6 @@ TEST_CASE(copy_that_has_not_reached_the_disk_is_refused) {
     }
 }
 
-/* The open files would go on working, and their data would vanish later. */
-TEST_CASE(deleted_directory_or_log_ends_the_node) {
-    struct node *node = node_run("-dataPath doomed");
-
-    MUST("rm -r doomed");
-    expect_exit(node, 1, "doomed");
-    node_start(node);
-    MUST("rm doomed/07.log");
-    expect_exit(node, 1, "07.log");
-}
-
 TEST_CASE(file_system_that_cannot_sync_a_directory_is_refused) {
     struct node *node = node_new("a");
 
@@ -625,4 +614,127 @@ TEST_CASE(no_log_is_starved_while_others_keep_syncing) {
         }
         assert_int_equal(http_finish(writers[i]).status, 200);
     }
+}
+
+/* ---- Other programs. Whatever they do to the logs, the node's descriptors go
+ * on working, and writes would vanish only at the next start. */
+
+TEST_CASE(deleted_directory_or_log_ends_the_node) {
+    struct node *node = node_run("-dataPath doomed");
+
+    MUST("rm -r doomed");
+    expect_exit(node, 1, "doomed");
+    node_start(node);
+    MUST("rm doomed/07.log");
+    expect_exit(node, 1, "07.log");
+}
+
+/* Return a running node whose clock stands still. It looks at its logs only
+ * when the test calls next_second(), or stops it. */
+static struct node *node_on_own_disk(void) {
+    struct node *node = node_new("a");
+
+    disk_create(node, 400);
+    node_fault(node, "stopped-clock", true);
+    node_start(node);
+    return node;
+}
+
+/* This is pass_time(1) for a node that is about to exit. */
+static void next_second(void) {
+    MUST("printf . >>time-passed");
+}
+
+/* With a write after the change, the node has a new header to write too. */
+DISK_TEST_CASE(rotated_or_edited_log_ends_the_node, EVERYWHERE) {
+    const char *const changes[] = {
+        "mv $log $log.1 && : >$log", "cp $log $log.1 && : >$log",
+        "cp $log $log.1 && cp $log new && mv new $log"};
+    struct node *node = node_on_own_disk();
+
+    for (size_t i = 0; i < COUNT(changes); i++) {
+        for (int has_write = 0; has_write <= 1; has_write++) {
+            const char *value = text("value-%zu-%d", i, has_write);
+
+            put(node, "/key", value);
+            path = node_log_with(node, value);
+            pass_time(1);
+            MUST("cd a/ && log=%s && %s", path + strlen("a/"), changes[i]);
+            if (has_write)
+                put(node, "/key", value);
+            next_second();
+            expect_exit(node, 1, path);
+
+            MUST("mv %s.1 %s", path, path);
+            node_start(node);
+            expect_read(node, "/key", value);
+        }
+    }
+}
+
+/* The headers of the old logs cover no record after a crash, and all records
+ * after a stop. In the last rounds, the node has padding where they end. */
+DISK_TEST_CASE(logs_that_are_copied_under_a_node_are_left_alone, EVERYWHERE) {
+    enum { CRASHED, STOPPED, STOPPED_OVER_PADDING, SOURCES };
+    struct node *node = node_on_own_disk();
+
+    for (int source = 0; source < SOURCES; source++) {
+        for (int is_stopped_at_once = 0; is_stopped_at_once <= 1;
+             is_stopped_at_once++) {
+            http_expect_many(node, "PUT /key", "old-value", 300, 200);
+            if (source == CRASHED)
+                node_kill(node);
+            else
+                node_stop(node);
+            MUST("rm -rf old && mkdir old && mv a/* old");
+
+            node_start(node);
+            if (source == STOPPED_OVER_PADDING)
+                http_expect_many(node, "PUT /key", "1", 300, 200);
+            MUST("cp old/* a/");
+            if (is_stopped_at_once)
+                kill(node->pid, SIGTERM);
+            else
+                next_second();
+            expect_exit(node, 1, "a/00.log has been");
+            MUST("diff -r old a/");
+
+            node_start(node);
+            http_expect_many(node, "GET /key", NULL, 300, 200);
+        }
+    }
+}
+
+/* The copy would take the place of the other program's file. */
+DISK_TEST_CASE(compaction_does_not_hide_a_replaced_log, EVERYWHERE) {
+    struct node *node = node_on_own_disk();
+
+    put(node, "/key", repeated('v', 4 * MIB));
+    path = node_log_with(node, "vvvv");
+    MUST("cp %s saved && cp saved a/new && mv a/new %s", path, path);
+    http_status(node, "DELETE /key", NULL);
+    expect_exit(node, 1, path);
+    MUST("cmp saved %s", path);
+}
+
+/* dd brings an old header back, as the cache may do after a failed sync. */
+DISK_TEST_CASE(harmless_changes_are_not_taken_for_a_replaced_log, EVERYWHERE) {
+    const char *const changes[] = {
+        "cat *.log >/dev/null",
+        "touch *.log",
+        "touch -d 2001-01-01 *.log",
+        "mkdir links && ln *.log links",
+        "dd if=first-header of=00.log conv=notrunc 2>/dev/null",
+        "chmod 400 *.log",
+        "chown 1:1 *.log 2>/dev/null || true"}; /* Only root may do that. */
+    struct node *node = node_on_own_disk();
+
+    MUST("cp a/00.log a/first-header");
+    for (size_t i = 0; i < COUNT(changes); i++) {
+        http_expect_many(node, "PUT /key", "1", 100, 200);
+        pass_time(1);
+        MUST("cd a/ && %s", changes[i]);
+        pass_time(2);
+    }
+    node_stop(node);
 }

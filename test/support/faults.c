@@ -37,8 +37,10 @@
  *
  * A call that hangs creates the file $FAULTS.NAME.met. If $KILL_AT is N, the
  * node gets SIGKILL just before its Nth write, sync, rename or unlink. If
- * $UNREADABLE is set, the first read that finds this text fails with EIO. A
- * read from offset 0 is spared, since it is meant for the header.
+ * $UNREADABLE is set, the first read that finds this text fails with EIO.
+ *
+ * No read from offset 0 fails or hangs. A node reads the headers of its logs
+ * every second, and would otherwise meet such a fault before a client does.
  *
  * For pass_time(), both clocks of every node are ahead by one second for each
  * byte of the file $SANDBOX/time-passed.
@@ -239,11 +241,13 @@ static _Atomic size_t slowly_read_bytes;
 
 ssize_t pread64(int fd, void *data, size_t len, off64_t offset) {
     const char *unreadable = getenv("UNREADABLE");
+    bool is_spared = offset == 0;
     static bool has_failed;
 
-    if (is_on("failing-read"))
+    if (!is_spared && is_on("failing-read"))
         return failure(EIO);
-    hang_if("hanging-read");
+    if (!is_spared)
+        hang_if("hanging-read");
     trace_add("r");
     if (is_on("short-read") && len > SHORT_BYTES)
         len = SHORT_BYTES;
@@ -251,7 +255,7 @@ ssize_t pread64(int fd, void *data, size_t len, off64_t offset) {
     ssize_t count = REAL(pread64)(fd, data, len, offset);
     if (is_on("slow-read") && count > 0)
         slowly_read_bytes += (size_t)count;
-    if (unreadable == NULL || has_failed || offset == 0 || count <= 0)
+    if (unreadable == NULL || has_failed || is_spared || count <= 0)
         return count;
     has_failed = memmem(data, (size_t)count, unreadable, strlen(unreadable));
     return has_failed ? failure(EIO) : count;
