@@ -116,6 +116,11 @@ static void follow_advice_and_finish(void) {
     await_etcd(a, false);
     assert_int_equal(node_logged(a, ADVICE), 1);
 
+    /* Finding the path for that command must not release the directory. */
+    MUST("rm a/lock");
+    assert_int_equal(shell("\"$ESTORAJE\" -dataPath a 2>intruder.log"), 1);
+    MUST("grep -q 'another process is using' intruder.log");
+
     char *advice = strstr(file_read("a.log", NULL), ADVICE);
     etcdctl(strtok(advice + strlen("etcdctl"), "\n"));
     await_etcd(a, true);

@@ -33,7 +33,8 @@
  *                      advice to drop the cache
  *
  * As on macOS, SO_SNDTIMEO never ends a connect(), and poll() fails if it gets
- * more than 10,240 descriptors.
+ * more than 10,240 descriptors. getcwd() opens and closes the directory, as
+ * glibc's does after `umount -l`.
  *
  * A call that hangs creates the file $FAULTS.NAME.met. If $KILL_AT is N, the
  * node gets SIGKILL just before its Nth write, sync, rename or unlink. If
@@ -154,6 +155,11 @@ int close(int fd) {
     if (is_huge_file(fd, "(deleted)"))
         hang_if("hanging-close");
     return REAL(close)(fd);
+}
+
+char *getcwd(char *path, size_t size) {
+    close(open(".", O_RDONLY));
+    return REAL(getcwd)(path, size);
 }
 
 static bool is_directory(int fd) {
