@@ -267,6 +267,17 @@ TEST_CASE(log_tells_the_version_and_readiness_with_the_time_in_utc) {
                     time(NULL) + 1);
 }
 
+/* cron starts a node in another directory, where -dataPath leads elsewhere. */
+TEST_CASE(log_tells_a_new_store_from_the_usual_one) {
+    struct node *node = node_run("");
+    char *path = realpath("a", NULL);
+
+    assert_int_equal(node_logged(node, text(" %s is a new", path)), 1);
+    node_restart(node);
+    assert_int_equal(node_logged(node, text(" %s is an existing", path)), 1);
+    assert_int_equal(node_logged(node, " new"), 0);
+}
+
 TEST_CASE(only_debug_logs_each_request) {
     struct node *node = node_run("");
 
