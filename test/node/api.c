@@ -129,9 +129,9 @@ TEST_CASE(keys_have_up_to_1024_bytes) {
 TEST_CASE(only_the_paths_of_the_server_are_reserved) {
     const char *removal = "DELETE /_nodes/delete/{name}";
 
-    STEPS({"PUT /", "", 403, "1"},
-          {"DELETE /", "", 403},
-          {"POST /_health", "", 403, "1"},
+    STEPS({"PUT /", "", 403, "1", "key is missing"},
+          {"DELETE /", "", 403, NULL, "key is missing"},
+          {"POST /_health", "", 403, "1", "reserved"},
           {"DELETE /%5Fhealth", "", 403},
           {"PUT /_re%61dy", "", 403, "1"},
           {"PUT /_metrics?1", "", 403, "1"},
