@@ -705,16 +705,30 @@ DISK_TEST_CASE(logs_that_are_copied_under_a_node_are_left_alone, EVERYWHERE) {
     }
 }
 
-/* The copy would take the place of the other program's file. */
-DISK_TEST_CASE(compaction_does_not_hide_a_replaced_log, EVERYWHERE) {
-    struct node *node = node_on_own_disk();
+/* No second passes here. The node first compacts the log, then trims it because
+ * space gets short, and then pads it for the sync of its stop. */
+DISK_TEST_CASE(housekeeping_spares_a_replaced_log, EVERYWHERE) {
+    enum { COMPACTS, TRIMS, PADS, ROUNDS };
+    struct node *node = node_new("a");
 
-    put(node, "/key", repeated('v', 4 * MIB));
-    path = node_log_with(node, "vvvv");
-    MUST("cp %s saved && cp saved a/new && mv a/new %s", path, path);
-    http_status(node, "DELETE /key", NULL);
-    expect_exit(node, 1, path);
-    MUST("cmp saved %s", path);
+    disk_create(node, 160);
+    node->flags = "-sync second";
+    node_fault(node, "stopped-clock", true);
+    for (int round = 0; round < ROUNDS; round++) {
+        node_start(node);
+        put(node, "/key", repeated('v', round == COMPACTS ? 4 * MIB : 4));
+        path = node_log_with(node, "vvvv");
+        MUST("{ cat %s && seq 1000; } >longer && cp longer %s", path, path);
+
+        if (round == COMPACTS)
+            http_status(node, "DELETE /key", NULL);
+        if (round == TRIMS)
+            http_status(node, "PUT /other", repeated('v', 16 * MIB));
+        if (round == PADS)
+            kill(node->pid, SIGTERM);
+        expect_exit(node, 1, path);
+        MUST("tail -n 9 %s | grep -qx 1000 && rm a/*", path);
+    }
 }
 
 /* dd brings an old header back, as the cache may do after a failed sync. */
