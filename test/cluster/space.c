@@ -124,6 +124,14 @@ DISK_TEST_CASE(nothing_waits_for_the_room_of_a_node_that_is_down, EVERYWHERE) {
 
     cluster_start_on_small_disks("abc");
     disk_fill(c, 48);
+
+    /* While b is frozen, these reads wait for c. The first makes a ask whether
+     * c is full, and c replies to that before it replies to the second. */
+    cluster_signal("b", SIGSTOP);
+    expect_read(a, "/absent", NULL);
+    expect_read(a, "/absent", NULL);
+    cluster_signal("b", SIGCONT);
+
     batch_put(a, missed);
     assert_in_range(node_metric(c, "keys"), 0, 50);
     node_kill(a);

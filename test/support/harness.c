@@ -721,21 +721,28 @@ void expect_read(const struct node *node, const char *key, const char *value) {
     response_free(got);
 }
 
+char *key_in_log(int partition, int index) {
+    for (int number = 0, count = 0;; number++) {
+        char key[32];
+        size_t len = (size_t)sprintf(key, "huge%d", number);
+
+        if ((int)(ring_hash(0, key, len) % PARTITIONS) != partition)
+            continue;
+        if (count == index)
+            return text("/%s", key);
+        count++;
+    }
+}
+
 char *put_into_log(const struct node *node, int partition, int count,
                    const char *value) {
-    char *key = NULL;
-
-    for (int i = 0; count > 0; i++) {
-        key = text("/huge%d", i);
-        if ((int)(ring_hash(0, key + 1, strlen(key + 1)) % PARTITIONS) !=
-            partition)
-            continue;
+    for (int i = 0; i < count; i++) {
+        char *line = text("PUT %s", key_in_log(partition, i));
 
         /* On a busy machine, such a write may take too long. */
-        WAIT_UNTIL(http_status(node, text("PUT %s", key), value) == 200);
-        count--;
+        WAIT_UNTIL(http_status(node, line, value) == 200);
     }
-    return key;
+    return key_in_log(partition, count - 1);
 }
 
 char *http_many(const struct node *node, const char *line, const char *options,

@@ -295,7 +295,10 @@ struct response http_expect(const struct node *node, const char *line,
 void put(const struct node *node, const char *key, const char *value);
 void expect_read(const struct node *node, const char *key, const char *value);
 
-/* Store a value under `count` keys of one partition, and return the last. */
+/* Return a partition's key with this index, counting from 0. */
+char *key_in_log(int partition, int index);
+
+/* Store a value under the first `count` of those keys, and return the last. */
 char *put_into_log(const struct node *node, int partition, int count,
                    const char *value);
 
