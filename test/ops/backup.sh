@@ -48,13 +48,21 @@ step "The unit keeps the newest 14 backups however old they are, and deletes non
 mkdir -p $backups/estoraje-2019-01-01T023000Z
 touch $backups/estoraje-2019-01-02T023000Z.keep
 seq -f "$backups/estoraje-2020-01-%gT023000Z" 11 25 | xargs touch -d 2020-02-01
-on e "sed -i.good s/:8000/:1/g /etc/default/estoraje-backup && ! $(code 'start estoraje-backup')"
+on e "sed -i.good s/:8000/:1/g /etc/default/estoraje-backup && ! { $(code 'start estoraje-backup')
+}"
 on e 'mv /etc/default/estoraje-backup.good /etc/default/estoraje-backup'
 run prints 17 sh -c "ls $backups | wc -l"
 on e "$(code 'start estoraje-backup') | grep 'Z has 200 keys$'"
 run prints 16 sh -c "ls $backups | wc -l"
 run prints $backups/estoraje-2020-01-13T023000Z sh -c "ls $backups/*2020* | head -n 1"
 run prints 600 stat -c %a "$(find $backups -type f -size +0)"
+
+step "The timer's hour exists on the day on which summer time begins"
+hour=$(sed -n 's/^OnCalendar=//p' .ops/estoraje-backup.timer)
+for zone in GMT0BST,M3.5.0/1,M10.5.0 CET-1CEST,M3.5.0/2,M10.5.0 EET-2EEST,M3.5.0/3,M10.5.0 \
+    EET-2EEST,M3.5.0/0,M10.5.0; do
+    run env TZ=$zone date -d "2027-03-28 $hour"
+done
 
 step "Runs at once get a file each, and use neither a proxy nor .curlrc"
 echo 'header = "Range: bytes=0-9"' >/run/e/.curlrc
