@@ -53,6 +53,11 @@ run has_keys b old
 step "Deleting a prefix that has no keys"
 on a "$(code 'prefix=old/')"
 
+step "make install puts the manual page where man finds it, also for a package"
+on a 'cmp .ops/estoraje.1 /usr/local/share/man/man1/estoraje.1'
+run make install DESTDIR=/run/package PREFIX=/usr
+run cmp .ops/estoraje.1 /run/package/usr/share/man/man1/estoraje.1
+
 step "An upgrade"
 on c "$(code 'make install') && $(code 'systemctl restart estoraje')"
 on c "$(code 'retry-delay' | sed s/10.0.0.1/10.0.0.3/)"

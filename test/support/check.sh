@@ -20,12 +20,18 @@ if [ "$1" = check-portable ]; then
     exit
 fi
 
-.ops/need.sh gcc clang musl-gcc:musl-tools clang-format shellcheck \
+.ops/need.sh gcc clang musl-gcc:musl-tools clang-format shellcheck mandoc \
     cmocka.h:libcmocka-dev fuse3/fuse_opt.h:libfuse3-dev
 FLAGS="$FLAGS -idirafter build/tools/include"
 for cc in gcc clang musl-gcc; do
     $cc $FLAGS -Werror -O2 -o build/checked estoraje.c ring.c
 done
+
+# The manual page must have the same flags as -help, in the same order.
+mandoc -T lint .ops/estoraje.1
+build/checked -help | sed -n 's/^  \(-[a-zA-Z]*\(, -[a-zA-Z]*\)*\).*/\1/p' >build/flags
+sed -n '/^\.It Fl /{ s/^\.It Fl /-/; s/ , /, -/g; s/ Ar .*//; p; }' .ops/estoraje.1 |
+    diff build/flags - || { echo 'The flags in .ops/estoraje.1 differ from -help.' && exit 1; }
 
 # is_refused CONSTANT VALUE ADVICE: The compiler says what else must hold.
 is_refused() {

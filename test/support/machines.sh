@@ -1,9 +1,9 @@
 # shellcheck shell=sh
 # Make a sandbox, and start a cluster on the machines a, b and c, as the guide says.
 #
-# The machines a to e each have an address, and their own /etc, /var, /usr/local/bin
-# and home directory, all below /run/NAME. The scripts in stand-ins/ take the place
-# of systemd and apt. The first argument of most functions is a list of names.
+# The machines a to e each have an address, and their own /etc, /var, /usr/local/bin,
+# /usr/local/share and home directory, all below /run/NAME. The scripts in stand-ins/ take
+# the place of systemd and apt. The first argument of most functions is a list of names.
 . test/support/sandbox.sh
 cp test/support/stand-ins/* /run/bin
 
@@ -33,7 +33,7 @@ has_keys() { prints 200 sh -c "curl -s -w '\n' '$(host "$1"):8000/key[1-200]' | 
 
 for name in a b c d e; do
     mkdir -p /run/$name/etc/default /run/$name/etc/systemd/system /run/$name/var \
-        /run/$name/usr/local/bin
+        /run/$name/usr/local/bin /run/$name/usr/local/share
     cp -r /etc/alternatives /etc/hosts /run/$name/etc 2>/dev/null
     ip address add "$(host $name)" dev lo
 done
