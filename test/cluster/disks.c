@@ -285,6 +285,36 @@ TEST_CASE(lost_majority_needs_accept_loss_each_time) {
     expect_read(b, "/key", "value");
 }
 
+/* One pattern of logrotate hits all replicas. We restart each node as systemd
+ * would, and then do what the guide says. */
+TEST_CASE(log_that_is_rotated_on_all_nodes_can_be_put_back) {
+    char *key = key_in_log(7, 0);
+
+    cluster_start("abc");
+    put(a, key, "precious");
+    cluster_signal("abc", SIGSTOP);
+    MUST("for log in [abc]/07.log; do mv $log $log.1 && : >$log; done");
+    cluster_signal("abc", SIGCONT);
+    for (char name = 'a'; name <= 'c'; name++) {
+        expect_exit(node_named(name), 1, "07.log has been");
+        node_spawn(node_named(name));
+        expect_exit(node_named(name), 1, "07.log is corrupt at offset 0");
+    }
+    cluster_spawn("abc");
+    WAIT_UNTIL(node_logged(b, "accept-loss") > 0);
+
+    for (char name = 'a'; name <= 'c'; name++) {
+        node_stop(node_named(name));
+        MUST("mv %c/07.log.1 %c/07.log", name, name);
+        node_spawn(node_named(name));
+    }
+    WAIT_UNTIL(is_listening(b));
+    await_unreachable(b, 0);
+    MUST("touch b/accept-loss");
+    cluster_settle();
+    expect_read(c, key, "precious");
+}
+
 /* ---- Rollbacks */
 
 TEST_CASE(old_copy_of_a_directory_is_refused_and_revives_no_key) {
