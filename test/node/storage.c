@@ -646,7 +646,7 @@ static void next_second(void) {
 }
 
 /* With a write after the change, the node has a new header to write too. */
-DISK_TEST_CASE(rotated_or_edited_log_ends_the_node, EVERYWHERE) {
+DISK_TEST_CASE(rotated_or_edited_log_ends_the_node, ALSO_IN_SANDBOX) {
     const char *const changes[] = {
         "mv $log $log.1 && : >$log", "cp $log $log.1 && : >$log",
         "cp $log $log.1 && cp $log new && mv new $log"};
@@ -674,7 +674,8 @@ DISK_TEST_CASE(rotated_or_edited_log_ends_the_node, EVERYWHERE) {
 
 /* The headers of the old logs cover no record after a crash, and all records
  * after a stop. In the last rounds, the node has padding where they end. */
-DISK_TEST_CASE(logs_that_are_copied_under_a_node_are_left_alone, EVERYWHERE) {
+DISK_TEST_CASE(logs_that_are_copied_under_a_node_are_left_alone,
+               ALSO_IN_SANDBOX) {
     enum { CRASHED, STOPPED, STOPPED_OVER_PADDING, SOURCES };
     struct node *node = node_on_own_disk();
 
@@ -732,7 +733,8 @@ DISK_TEST_CASE(housekeeping_spares_a_replaced_log, EVERYWHERE) {
 }
 
 /* dd brings an old header back, as the cache may do after a failed sync. */
-DISK_TEST_CASE(harmless_changes_are_not_taken_for_a_replaced_log, EVERYWHERE) {
+DISK_TEST_CASE(harmless_changes_are_not_taken_for_a_replaced_log,
+               ALSO_IN_SANDBOX) {
     const char *const changes[] = {
         "cat *.log >/dev/null",
         "touch *.log",

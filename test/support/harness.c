@@ -464,7 +464,9 @@ static void disk_create_in_image(const struct node *node, size_t free_mib) {
 }
 
 void disk_create(const struct node *node, size_t free_mib) {
-    if (strcmp(sandbox.file_system, "tmpfs") == 0)
+    if (strcmp(sandbox.file_system, "sandbox") == 0)
+        MUST("mkdir %s", node->name);
+    else if (strcmp(sandbox.file_system, "tmpfs") == 0)
         disk_mount(node, "unshare -rm",
                    text("-t tmpfs -o size=%zum none", free_mib),
                    "this system does not allow `unshare -rm mount`");

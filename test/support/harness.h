@@ -65,6 +65,10 @@
 #define EXCEPT_BTRFS "tmpfs ext4 xfs"
 #define EVERYWHERE   EXCEPT_BTRFS " " ON_BTRFS
 
+/* A test that needs no limit on its disk can run in the sandbox itself, on the
+ * file system of $TMPDIR. That needs no mount, so the test is never skipped. */
+#define ALSO_IN_SANDBOX "sandbox " EVERYWHERE
+
 void test_register(const char *name, void (*function)(void),
                    const char *file_systems);
 
