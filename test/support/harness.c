@@ -489,10 +489,12 @@ void node_fault(const struct node *node, const char *fault, bool is_on) {
     char *marker = text("%s.%s", node->name, fault);
 
     assert_true(node->can_have_faults);
-    if (is_on)
+    if (is_on) {
+        unlink(text("%s.met", marker));
         file_write(marker, "", 0);
-    else
+    } else {
         unlink(marker);
+    }
 }
 
 void node_await_hang(const struct node *node, const char *fault) {

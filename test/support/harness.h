@@ -230,7 +230,7 @@ void disk_leave(const struct node *node, size_t free_mib);
 /* Switch one of the faults that faults.c lists on or off, at any time. */
 void node_fault(const struct node *node, const char *fault, bool is_on);
 
-/* Wait until a call of the node hangs because of that fault. */
+/* Wait until a call of the node has hung since that fault was switched on. */
 void node_await_hang(const struct node *node, const char *fault);
 
 /* Advance both clocks of all nodes by `seconds`, in a fraction of that time.
