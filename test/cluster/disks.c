@@ -102,7 +102,7 @@ TEST_CASE(short_reads_are_not_taken_for_corruption) {
     node_fault(c, "short-read", true);
     batch_expect(c, old_keys);
 
-    /* Scrubbing verifies records between any two reloads of small logs. */
+    /* Scrubbing verifies a small log before it reloads the next one. */
     node_fault(c, "traced-reads", true);
     WITHIN_MINUTES(2, occurrences(file_read("c.trace", NULL), "d") >= 2);
     node_fault(c, "traced-reads", false);

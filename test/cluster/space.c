@@ -125,8 +125,8 @@ DISK_TEST_CASE(nothing_waits_for_the_room_of_a_node_that_is_down, EVERYWHERE) {
     cluster_start_on_small_disks("abc");
     disk_fill(c, 48);
 
-    /* While b is frozen, these reads wait for c. The first makes a ask whether
-     * c is full, and c replies to that before it replies to the second. */
+    /* While b is frozen, these reads wait for c. During the first, node a sends
+     * c a PING. The PONG says that c is full, and precedes the second reply. */
     cluster_signal("b", SIGSTOP);
     expect_read(a, "/absent", NULL);
     expect_read(a, "/absent", NULL);

@@ -630,7 +630,7 @@ TEST_CASE(deleted_directory_or_log_ends_the_node) {
 }
 
 /* Return a running node whose clock stands still. It looks at its logs only
- * when the test calls next_second(), or stops it. */
+ * when the test lets time pass, or stops it. */
 static struct node *node_on_own_disk(void) {
     struct node *node = node_new("a");
 
