@@ -754,3 +754,26 @@ DISK_TEST_CASE(harmless_changes_are_not_taken_for_a_replaced_log,
     }
     node_stop(node);
 }
+
+/* A log gets a renamed file when it is created, compacted or salvaged. Each
+ * stop checks the files of all logs, and must find nothing wrong. */
+TEST_CASE(own_renames_raise_no_alarm_on_a_windows_drive) {
+    struct node *node = node_new("a");
+
+    node_fault(node, "windows-drive", true);
+    node_start(node);
+    put(node, "/key", repeated('v', 4 * MIB));
+    put(node, "/key", "old-value");
+    WAIT_UNTIL(node_metric(node, "log_bytes") < MIB);
+    put(node, "/key", "new-value");
+    node_stop(node);
+
+    node_damage(node, "new-value");
+    file_write("a/accept-loss", "", 0);
+    node_start(node);
+    expect_read(node, "/key", "old-value");
+    put(node, "/key", "last-value");
+    node_stop(node);
+    node_start(node);
+    expect_read(node, "/key", "last-value");
+}

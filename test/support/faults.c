@@ -21,6 +21,8 @@
  *     hidden-damage    a file's byte at 5 MiB changes when it leaves the cache
  *     no-space         a write fails with ENOSPC, although the disk has space
  *     over-quota       a write fails with EDQUOT
+ *     windows-drive    fstat() fails with ENOENT for a descriptor that was open
+ *                      while its file was renamed, as under /mnt/c in WSL 2
  *     starved          each poll() returns 300 ms late
  *     wrong-clock      the time of day is two minutes ahead
  *     stopped-clock    the monotonic clock stands still, so nothing times out
@@ -117,8 +119,27 @@ static void kill_if_due(void) {
         raise(SIGKILL);
 }
 
+/* The descriptors for which windows-drive makes fstat() fail. */
+static _Atomic bool is_stale[POLL_MAX];
+
+static void descriptors_mark_stale(const char *name) {
+    struct stat named, opened;
+
+    if (stat(name, &named) < 0)
+        return;
+    for (int fd = 0; fd < POLL_MAX; fd++) {
+        bool is_open = fstat(fd, &opened) == 0;
+
+        if (is_open && opened.st_dev == named.st_dev &&
+            opened.st_ino == named.st_ino)
+            is_stale[fd] = true;
+    }
+}
+
 int rename(const char *name, const char *new_name) {
     kill_if_due();
+    if (is_on("windows-drive"))
+        descriptors_mark_stale(name);
     return REAL(rename)(name, new_name);
 }
 
@@ -154,6 +175,8 @@ static bool is_huge_file(int fd, const char *part) {
 int close(int fd) {
     if (is_huge_file(fd, "(deleted)"))
         hang_if("hanging-close");
+    if (fd >= 0 && fd < POLL_MAX)
+        is_stale[fd] = false;
     return REAL(close)(fd);
 }
 
@@ -201,7 +224,13 @@ static void trace_add(const char *event) {
     fclose(trace);
 }
 
-/* A program that asks for 64-bit offsets calls these four by these names. */
+/* A program that asks for 64-bit offsets calls these five by these names. */
+int fstat64(int fd, struct stat64 *info) {
+    if (fd >= 0 && fd < POLL_MAX && is_stale[fd])
+        return failure(ENOENT);
+    return REAL(fstat64)(fd, info);
+}
+
 int fcntl64(int fd, int command, ...) {
     bool is_about_locks = command == F_GETLK || command == F_SETLK;
     va_list arguments;
