@@ -12,6 +12,35 @@ replace() {
     on "$1" '! grep -e -replace /etc/default/estoraje'
 }
 
+# rotate MACHINES LOGS SUFFIX: Rename and compress the logs that match a pattern.
+# The nodes are stopped meanwhile, so that each finds all those logs missing at once.
+rotate() {
+    on "$1" 'systemctl stop estoraje'
+    on "$1" "cd /var/lib/private/estoraje && for log in $2; do mv \$log \$log$3 && gzip \$log$3; done"
+    on "$1" 'systemctl start estoraje'
+}
+
+# all_ask_for_consent NAMES: All three nodes run, and want accept-loss on one of these.
+all_ask_for_consent() {
+    prints 3 sh -c "curl -s '10.0.0.[1-3]:8000/_ready' | grep -c 'accept-loss in .* of $1\$'"
+}
+
+# This is the block of "Put rotated logs back".
+put_back=$(code 'has_records()')
+
+# mend MACHINES: Put the rotated logs back, and accept the loss, as the guide says.
+mend() {
+    eventually all_ask_for_consent "$(echo "$1" | sed 's/ / or /g')"
+    for name in $1; do
+        on "$name" "systemctl stop estoraje && logs=/var/lib/private/estoraje
+            $put_back
+            systemctl start estoraje"
+        eventually curl -f "$(host "$name"):8000/_health"
+    done
+    on "$name" "$(code 'touch /var')"
+    eventually is_healthy 'a b c'
+}
+
 list_names() { sh -c "$(code '.[].name')" | sort | xargs; }
 
 step "The alerts"
@@ -117,5 +146,75 @@ eventually sh -c 'curl -s 10.0.0.1:8000/_ready | grep accept-loss'
 on b "$(code 'touch /var')"
 eventually is_healthy 'a b c'
 run has_keys c new
+
+# If the refilled log were rolled back, a repair from a might hide that from a client.
+# So we also check that it is still the same file.
+step "Rotated logs on two nodes, of which one log has been refilled and has newer values"
+for name in b c; do
+    rotate $name 00.log -20270101
+    eventually is_healthy 'a b c'
+done
+ln /run/b/var/lib/private/estoraje/00.log /run/refilled
+write_keys b newer
+eventually prints 400 sh -c 'cat /run/[bc]/var/lib/private/estoraje/*.log | grep -acx newer'
+rotate 'b c' '0[1-9].log [1-3]?.log' -20270101
+mend 'b c'
+run test /run/b/var/lib/private/estoraje/00.log -ef /run/refilled
+rm /run/refilled # gzip refuses a file with two names.
+on a 'systemctl stop estoraje'
+run has_keys b newer
+on a 'systemctl start estoraje'
+eventually is_healthy 'a b c'
+
+# The files of the last step are still there, and have older values.
+step "Logs that are rotated twice on all nodes"
+write_keys a newest
+rotate 'a b c' '*.log' -20270104
+eventually all_ask_for_consent 'a or b or c'
+rotate 'a b c' '*.log' -20270105
+mend 'a b c'
+run has_keys a newest
+
+# Only one log has a key. Its rotation 10 has an old value, and 9 has the new one. The node
+# has written once more after that truncation, so 8 has a record but no header. The other
+# logs have no records in any rotation, but must get their headers back.
+step "A standalone node whose logs have been copied and truncated again and again"
+export logs='/run/a store'
+start_alone() { ./estoraje -port 8100 -dataPath "$logs" 2>/dev/null & }
+copy_and_truncate() { for log in "$logs"/*.log; do cp "$log" "$log.$1" && : >"$log"; done; }
+for value in old new; do
+    start_alone
+    eventually curl -f -d $value 127.0.0.1:8100/key
+    kill $! && wait $!
+    [ $value = new ] || cp "$(grep -lx old "$logs"/*.log)" /run/old.log
+done
+with_key=$(grep -lx new "$logs"/*.log)
+mv /run/old.log "$with_key.10"
+touch -d 2020-01-01 "$logs/07.log.10"
+copy_and_truncate 9
+tail -n 2 "$with_key.9" | dd of="$with_key" bs=999 seek=1 status=none
+copy_and_truncate 8
+gzip "$logs"/*.log.9
+sha256sum "$logs"/*.log.* >/run/rotated
+
+step "A rotation that cannot be unpacked is not put back, and neither is an older one"
+cp -a "$logs" /run/damaged
+truncate -s -4 "/run/damaged/${with_key##*/}.9.gz"
+run sh -c "logs=/run/damaged; ! $put_back"
+run test ! -s "/run/damaged/${with_key##*/}"
+
+step "The others are put back and kept, also in zsh"
+run paste_into_zsh "$put_back"
+run sha256sum --check /run/rotated
+start_alone
+eventually prints new curl -s 127.0.0.1:8100/key
+kill $! && wait $!
+
+# This sandbox has only one user, so fakeroot makes up a second one.
+step "The owner of the logs$(command -v fakeroot >/dev/null || echo ' is skipped without fakeroot')"
+copy_and_truncate 7
+! command -v fakeroot >/dev/null || run prints '7:8 640' env FAKEROOTDONTTRYCHOWN=1 fakeroot sh -c "
+    chown -R 7:8 '$logs' && $put_back >/dev/null
+    stat -c '%u:%g %a' '$logs'/*.log | uniq"
 
 step "All steps have passed"
