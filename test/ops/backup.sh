@@ -20,6 +20,16 @@ backup_succeeds() {
     run mv $out/estoraje-* $backup
 }
 
+# Let the backup's unit fail once, by giving it the wrong ports.
+unit_fails() {
+    on e "sed -i.good s/:8000/:1/g /etc/default/estoraje-backup && ! { $(code 'restart estoraje-backup')
+    }"
+    on e 'mv /etc/default/estoraje-backup.good /etc/default/estoraje-backup'
+}
+
+# Print the units that systemd would start later. See the stand-in for systemctl.
+list_due_units() { find /run/e/var -maxdepth 1 -name '*.due' -exec basename {} .due \; | sort | xargs; }
+
 # backup_fails REASON COMMANDS: The last line has that reason, and nothing is left.
 backup_fails() {
     enter e "$2" 2>/run/reason
@@ -48,11 +58,9 @@ step "The unit keeps the newest 14 backups however old they are, and deletes non
 mkdir -p $backups/estoraje-2019-01-01T023000Z
 touch $backups/estoraje-2019-01-02T023000Z.keep
 seq -f "$backups/estoraje-2020-01-%gT023000Z" 11 25 | xargs touch -d 2020-02-01
-on e "sed -i.good s/:8000/:1/g /etc/default/estoraje-backup && ! { $(code 'start estoraje-backup')
-}"
-on e 'mv /etc/default/estoraje-backup.good /etc/default/estoraje-backup'
+unit_fails
 run prints 17 sh -c "ls $backups | wc -l"
-on e "$(code 'start estoraje-backup') | grep 'Z has 200 keys$'"
+on e "$(code 'restart estoraje-backup') | grep 'Z has 200 keys$'"
 run prints 16 sh -c "ls $backups | wc -l"
 run prints $backups/estoraje-2020-01-13T023000Z sh -c "ls $backups/*2020* | head -n 1"
 run prints 600 stat -c %a "$(find $backups -type f -size +0)"
@@ -148,8 +156,12 @@ on e "$(code '-T $backup 10.0.0.1') | grep -x 'imported 201 keys'"
 run has_keys b good
 run prints later curl -s 10.0.0.2:8000/later
 
-step "Going back in time, on fewer nodes"
+step "Going back in time, on fewer nodes, and after a backup that has failed"
 write_keys a new
+unit_fails
+run prints 'estoraje-backup estoraje-backup.timer' list_due_units
+on e "$(code 'stop estoraje-backup')"
+run prints '' list_due_units
 on 'a b c' "$(code 'old=~')"
 on a "$(code 'del estoraje/view')"
 on 'a b' "$(code 'systemctl start estoraje')"
@@ -157,6 +169,8 @@ eventually is_healthy 'a b'
 on e "$(code '-T $backup 10.0.0.1')"
 run has_keys b good
 run prints '' curl -s 10.0.0.2:8000/later
+on e "$(code 'start estoraje-backup.timer')"
+run prints estoraje-backup.timer list_due_units
 
 step "Salvaging one log in a directory of its own"
 log=/run/stopped.log
