@@ -33,6 +33,13 @@ build/checked -help | sed -n 's/^  \(-[a-zA-Z]*\(, -[a-zA-Z]*\)*\).*/\1/p' >buil
 sed -n '/^\.It Fl /{ s/^\.It Fl /-/; s/ , /, -/g; s/ Ar .*//; p; }' .ops/estoraje.1 |
     diff build/flags - || { echo 'The flags in .ops/estoraje.1 differ from -help.' && exit 1; }
 
+# groff may print a plain - or ~ as a character that is not ASCII. So the example
+# and the names of files, which readers paste, must not have those.
+if sed -n '/^\.Bd -literal/,/^\.Ed/{ /^\.Bd/!p; }; /^\..*Pa /p' .ops/estoraje.1 |
+    grep -E '(^|[^\])-|~'; then
+    printf '%s\n' 'In these lines of .ops/estoraje.1, write \- for - and \(ti for ~.' && exit 1
+fi
+
 # is_refused CONSTANT VALUE ADVICE: The compiler says what else must hold.
 is_refused() {
     sed "s/^#define $1 .*/#define $1 $2/" estoraje.c |
