@@ -84,8 +84,14 @@ on a "$(code 'prefix=old/')"
 
 step "make install puts the manual page where man finds it, also for a package"
 on a 'cmp .ops/estoraje.1 /usr/local/share/man/man1/estoraje.1'
-run make install DESTDIR=/run/package PREFIX=/usr
+run sh -c 'umask 077 && make install DESTDIR=/run/package PREFIX=/usr'
 run cmp .ops/estoraje.1 /run/package/usr/share/man/man1/estoraje.1
+
+step "All users can read what it installs, whatever the umask, and old directories keep their modes"
+run prints '' find /run/package/usr ! -perm -444 -o -type d ! -perm -111
+chmod 770 /run/package/usr/bin /run/package/usr/share/man/man1
+run make install DESTDIR=/run/package PREFIX=/usr
+run prints 2 sh -c 'find /run/package -type d -perm -770 | wc -l'
 
 step "An upgrade"
 on c "$(code 'make install') && $(code 'systemctl restart estoraje')"
