@@ -2,8 +2,8 @@
 # make test-tools: Run each row of the guide's table "Tools that work unchanged".
 # Each tool sees a value change, and must not go on with the old one.
 
-# These two do not work if they are merely unpacked, so we cannot fetch them.
-.ops/need.sh nix:nix-bin pip:python3-pip || exit 1
+# These three do not work if they are merely unpacked, so we cannot fetch them.
+.ops/need.sh http:httpie nix:nix-bin pip:python3-pip || exit 1
 NEEDS='ccache rclone'
 . test/support/sandbox.sh
 
@@ -25,6 +25,14 @@ try_ccache() {
         rm value.o
     done
     run sh -c 'ccache --print-stats | grep "^direct_cache_hit.1$"'
+}
+
+# As under cron, its input is not a terminal.
+try_HTTPie() {
+    run curl -f -d "version=$1" $URL/value
+    use URL/KEY 's/KEY/value >fetched/' </dev/null
+    run prints "version=$1" cat fetched
+    run prints "version=$1" curl -s $URL/value
 }
 
 try_Nix() {
