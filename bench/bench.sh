@@ -179,13 +179,13 @@ list_writes() {
         END { for (i = 2; i <= NR; i++) print at[i - 1] - at[n], at[i] - at[n] }'
 }
 
-# measure_pause STORE 'STATE SIGNAL' VICTIM URL
+# measure_pause STORE STATE VICTIM URL
 # A client of another server sends one write after the other, and we record its
 # longest wait for a success. It abandons a write after a quarter of a second.
 # Otherwise, a write that went to etcd's old leader would wait for seven seconds.
+#
+# The state "unharmed" is a control, which shows the pauses of the machine itself.
 measure_pause() {
-    state=${2% *}
-    signal=${2#* }
     launch client stdbuf -eL curl -q --silent --verbose --trace-time --noproxy '*' \
         --max-time 0.25 -o /dev/null -d '{"key":"a2V5","value":"dmFsdWU="}' \
         "$4#[1-100000000]"
@@ -193,29 +193,37 @@ measure_pause() {
     sleep 0.5
 
     writes_before=$(count_writes)
-    kill -s "$signal" "$(pid "server$3")"
-    [ "$signal" != KILL ] || rm "$dir/server$3.pid"
+    case $2 in
+    killed) kill_process "server$3" ;;
+    frozen) kill -s STOP "$(pid "server$3")" ;;
+    esac
     sleep 2
     wait_for has_more_writes "$(count_writes)"
 
-    writes=$dir/$1.$state.$round
+    writes=$dir/$1.$2.$round
     list_writes "$writes_before" >"$writes"
-    record "longest pause in ms, one $state" "$1" \
+    row="longest pause in ms, one $2"
+    [ "$2" != unharmed ] || row='longest pause in ms, none harmed'
+    record "$row" "$1" \
         "$(awk '$2 > 0 { print 1000 * ($2 - $1) }' "$writes" | sort -g | tail -n 1)"
 }
 
+# The case before this one may leave the disk busy, so the states take turns at
+# going first.
 case_pause() {
+    states='killed frozen unharmed'
     for round in $(seq "$ROUNDS"); do
-        for fault in 'killed KILL' 'frozen STOP'; do
+        for state in $states; do
             begin 3
             start_estoraje 3
-            measure_pause estoraje "$fault" 3 "$(url 1)/key"
+            measure_pause estoraje "$state" 3 "$(url 1)/key"
 
             begin 3
             start_etcd 3
             follower=$((leader == 25 ? 26 : 25))
-            measure_pause etcd "$fault" "$leader" "$(url $follower)/v3/kv/put"
+            measure_pause etcd "$state" "$leader" "$(url $follower)/v3/kv/put"
         done
+        states="${states#* } ${states%% *}"
     done
     ! command -v gnuplot >/dev/null || draw_pause
 }
