@@ -402,11 +402,23 @@ static const struct node *load_choose_node(void) {
     return node_named(load.names[(size_t)random() % strlen(load.names)]);
 }
 
+/* glibc 2.41 blocks signals in the thread that calls fork(). If the child ends
+ * before that call has returned, its SIGCHLD goes to our client's thread. A
+ * read from a socket with a timeout would then fail, even without a handler. */
+static void sigchld_block(void) {
+    sigset_t signals;
+
+    sigemptyset(&signals);
+    sigaddset(&signals, SIGCHLD);
+    pthread_sigmask(SIG_BLOCK, &signals, NULL);
+}
+
 /* The first read sees a loss before the write hides it, and the second read
  * sees a replica that lags. */
 static void *load_main(void *unused) {
     bool must_be_ready = load.tolerance == SEAMLESS || load.tolerance == MOVING;
 
+    sigchld_block();
     for (int i = 0; load.is_running; i = (i + 1) % LOAD_KEYS) {
         const struct node *probed = load_choose_node();
 
