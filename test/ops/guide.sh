@@ -16,7 +16,8 @@ replace() {
 # The nodes are stopped meanwhile, so that each finds all those logs missing at once.
 rotate() {
     on "$1" 'systemctl stop estoraje'
-    on "$1" "cd /var/lib/private/estoraje && for log in $2; do mv \$log \$log$3 && gzip \$log$3; done"
+    on "$1" "cd /var/lib/private/estoraje && for log in $2; do
+        mv \$log \${log}$3 && gzip \${log}$3; done"
     on "$1" 'systemctl start estoraje'
 }
 
@@ -183,7 +184,8 @@ run has_keys a newest
 
 # Only one log has a key. Its rotation 10 has an old value, and 9 has the new one. The node
 # has written once more after that truncation, so 8 has a record but no header. The other
-# logs have no records in any rotation, but must get their headers back.
+# logs have no records in any rotation, but must get their headers back. One of them has
+# an empty rotation. No order of the names puts the newest file first.
 step "A standalone node whose logs have been copied and truncated again and again"
 export logs='/run/a store'
 start_alone() { ./estoraje -port 8100 -dataPath "$logs" 2>/dev/null & }
@@ -195,13 +197,15 @@ for value in old new; do
     [ $value = new ] || cp "$(grep -lx old "$logs"/*.log)" /run/old.log
 done
 with_key=$(grep -lx new "$logs"/*.log)
-mv /run/old.log "$with_key.10"
+cp -p /run/old.log "$with_key.10"
+cp -p /run/old.log "${with_key}_20200101"
 touch -d 2020-01-01 "$logs/07.log.10"
 copy_and_truncate 9
 tail -n 2 "$with_key.9" | dd of="$with_key" bs=999 seek=1 status=none
 copy_and_truncate 8
 gzip "$logs"/*.log.9
-sha256sum "$logs"/*.log.* >/run/rotated
+mv "$logs/05.log.9.gz" "$logs/05.log_2027-01-04.gz" # The format of a date can be set.
+sha256sum "$logs"/*.log?* >/run/rotated
 
 step "A rotation that cannot be unpacked is not put back, and neither is an older one"
 cp -a "$logs" /run/damaged
