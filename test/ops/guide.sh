@@ -22,8 +22,12 @@ rotate() {
 }
 
 # all_ask_for_consent NAMES: All three nodes run, and want accept-loss on one of these.
+# They name them in the order in which they have joined, which may be any.
 all_ask_for_consent() {
-    prints 3 sh -c "curl -s '10.0.0.[1-3]:8000/_ready' | grep -c 'accept-loss in .* of $1\$'"
+    for address in 10.0.0.1 10.0.0.2 10.0.0.3; do
+        names=$(curl -s $address:8000/_ready | sed -n 's/.*accept-loss in .* of//p')
+        prints "$1" sh -c "echo $names | grep -ow '[a-e]' | sort | xargs" || return 1
+    done
 }
 
 # This is the block of "Put rotated logs back".
@@ -31,7 +35,7 @@ put_back=$(code 'has_records()')
 
 # mend MACHINES: Put the rotated logs back, and accept the loss, as the guide says.
 mend() {
-    eventually all_ask_for_consent "$(echo "$1" | sed 's/ / or /g')"
+    eventually all_ask_for_consent "$1"
     for name in $1; do
         on "$name" "systemctl stop estoraje && logs=/var/lib/private/estoraje
             $put_back
@@ -177,7 +181,7 @@ eventually is_healthy 'a b c'
 step "Logs that are rotated twice on all nodes"
 write_keys a newest
 rotate 'a b c' '*.log' -20270104
-eventually all_ask_for_consent 'a or b or c'
+eventually all_ask_for_consent 'a b c'
 rotate 'a b c' '*.log' -20270105
 mend 'a b c'
 run has_keys a newest
