@@ -22,7 +22,7 @@ rotate() {
 }
 
 # all_ask_for_consent NAMES: All three nodes run, and want accept-loss on one of these.
-# They name them in the order in which they have joined, which may be any.
+# /_ready lists the names in the order in which the nodes joined, so we sort them.
 all_ask_for_consent() {
     for address in 10.0.0.1 10.0.0.2 10.0.0.3; do
         names=$(curl -s $address:8000/_ready | sed -n 's/.*accept-loss in .* of//p')
@@ -158,8 +158,8 @@ on b "$(code 'touch /var')"
 eventually is_healthy 'a b c'
 run has_keys c new
 
-# If the refilled log were rolled back, a repair from a might hide that from a client.
-# So we also check that it is still the same file.
+# If the commands rolled the refilled log back, the third node might repair it before a
+# client noticed. So we also check that the log is still the same file.
 step "Rotated logs on two nodes, of which one log has been refilled and has newer values"
 for name in b c; do
     rotate $name 00.log -20270101
@@ -177,7 +177,7 @@ run has_keys b newer
 on a 'systemctl start estoraje'
 eventually is_healthy 'a b c'
 
-# The files of the last step are still there, and have older values.
+# The rotated files of the previous step are still there, and have older values.
 step "Logs that are rotated twice on all nodes"
 write_keys a newest
 rotate 'a b c' '*.log' -20270104
@@ -189,7 +189,7 @@ run has_keys a newest
 # Only one log has a key. Its rotation 10 has an old value, and 9 has the new one. The node
 # has written once more after that truncation, so 8 has a record but no header. The other
 # logs have no records in any rotation, but must get their headers back. One of them has
-# an empty rotation. No order of the names puts the newest file first.
+# an empty rotation. Sorting the files by name, in either direction, would find the old value.
 step "A standalone node whose logs have been copied and truncated again and again"
 export logs='/run/a store'
 start_alone() { ./estoraje -port 8100 -dataPath "$logs" 2>/dev/null & }
