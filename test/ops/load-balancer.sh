@@ -30,11 +30,65 @@ done
 run prints 400 delete x:http://x/_nodes/delete/x
 for target in /_NODES/delete/x /x/../_nodes/delete/x; do run prints 200 delete $target; done
 
-# This second load balancer leads only to a, so that one node gets all transfers.
+# A later write on a connection passes through HAProxy twice, so each is sent twice.
+step "A write without a length and an empty POST are refused, and an empty value is not"
+twice() { status -o /dev/null "$@" "$balancer/{kept,kept}" | xargs; }
+run prints '200 200' twice -d value
+run prints '411 411' twice -X PUT -H 'TTL: 60'
+run prints '411 411' twice -X POST
+run prints '400 400' twice -X POST -H 'Content-Length: 0'
+run prints '400 400' twice -X POST -H 'Transfer-Encoding: chunked' -H Content-Type: -d ''
+run prints value curl -s $balancer/kept
+run prints '200 200' twice -X PUT -H 'Content-Length: 0'
+run prints '200 200' twice -d ''
+run prints '' curl -s $balancer/kept
+
+# start_balancer PORT NODE [VARIABLE=VALUE...]: Start one more load balancer, which
+# leads to one node. It gets the users too, once the guide's steps have created them.
+start_balancer() {
+    sed "/server node[23]/d; s/node1:8000/$2/; s/$balancer/10.0.0.5:$1/; s/estoraje:8000/$1/" \
+        .ops/haproxy.cfg >"/run/$1.cfg"
+    [ ! -e /run/d/etc/haproxy/users ] || cat /run/d/etc/haproxy/users >>"/run/$1.cfg"
+    port=$1
+    shift 2
+    run env "$@" haproxy -D -f "/run/$port.cfg" -p "/run/$port.pid"
+}
+
+step "The load balancer works under any name, also in front of a node on loopback"
+./estoraje -port 8100 -dataPath /run/alone 2>/dev/null &
+eventually curl -f -d value 127.0.0.1:8100/key
+start_balancer 8002 127.0.0.1:8100
+run prints 403 status -H 'Host: store.example' 127.0.0.1:8100/key
+run curl -fsS --fail-early -H 'Host: store.example' -d named '10.0.0.5:8002/key?[1-2]'
+run prints named curl -s -H 'Host: store.example' 10.0.0.5:8002/key
+run prints named curl -s --proxy 10.0.0.5:8002 store.example/key
+
+step "With the environment of compose.yaml, it checks Host as that node does"
+variables=$(sed -n '/^  haproxy:/,/^$/s/.*environment: {\(.*\)}/\1/p' .ops/compose.yaml |
+    sed 's/: /=/g; s/,//g')
+# shellcheck disable=SC2086 # This is a list.
+start_balancer 8003 10.0.0.1:8000 $variables
+
+# both_respond STATUS HOST...: An empty HOST makes curl leave the header out.
+both_respond() {
+    expected=$1
+    shift
+    for name; do
+        run prints "$expected" status -H "Host:$name" 127.0.0.1:8100/key
+        run prints "$expected" status -H "Host:$name" 10.0.0.5:8003/key1
+    done
+}
+both_respond 200 '' localhost localhost:8000 haproxy a.localhost A.b.LOCALHOST:1 127.0.0.1:8000 \
+    10.0.0.5 '[::1]:8000' '[::ffff:127.0.0.1]'
+both_respond 403 evil.example evil.example:8000 evil. localhost.evil.example evil.notlocalhost \
+    127.0.0.1.evil.example evil.example,localhost localhost,evil.example
+run sh -c "curl -s -H 'Host: evil.example' 10.0.0.5:8003/key1 | grep 'use localhost'"
+run curl -fsS --fail-early -d x '10.0.0.5:8003/composed?[1-2]'
+kill $! "$(cat /run/8002.pid)" "$(cat /run/8003.pid)"
+
+# This load balancer leads only to a, so that one node gets all transfers.
 step "Beside 25 slow transfers, another client writes and reads a large value"
-sed "/server node[23]/d; s/$balancer/10.0.0.5:8001/; s/estoraje:8000/narrow/" \
-    /run/d/etc/haproxy/haproxy.cfg >/run/narrow.cfg
-run haproxy -D -f /run/narrow.cfg -p /run/narrow.pid
+start_balancer 8001 10.0.0.1:8000
 narrow=10.0.0.5:8001
 head -c 16M /dev/urandom >/run/huge && head -c 1M /dev/urandom >/run/large
 eventually curl -fT /run/huge $narrow/huge
@@ -49,7 +103,7 @@ sleep 3
 run curl -fsS -m 3 -T /run/large $narrow/large
 run sh -c "curl -sS -m 3 $narrow/large | cmp - /run/large"
 eventually prints 25 grep -c 200 /run/slow
-kill "$(cat /run/narrow.pid)"
+kill "$(cat /run/8001.pid)"
 
 # This leaves out what an import changes: the checksums and the versions.
 records() {
@@ -166,17 +220,55 @@ restore="curl -s -w %{http_code} -o /dev/null -T /run/e/var/lib/private/*/estora
 run prints 403 sh -c "$passwords; $(echo "$restore" | sed "s/writer/reader:\$reader/")"
 run prints 200 sh -c "$passwords; $(echo "$restore" | sed "s/writer/writer:\$writer/")"
 
-# curl reads a key, and then waits for the pipe before it sends a write.
-step "A reload leaves a client's connection open for its next request"
-mkfifo /run/pipe
-client="-s --cacert estoraje.crt -u writer:$(eval "$passwords" && echo "${writer-}") https://$balancer/key1"
-sh -c "curl $client -o /run/read --next $client -T /run/pipe \
-    -w '%{http_code} after %{num_connects} connects'" >/run/written &
-eventually test -e /run/read
+# In place of a node, another HAProxy responds with the number of passwords that it got.
+step "No password reaches a node, with or without HTTPS, not even that of a later write"
+cat >/run/witness.cfg <<END
+listen witness
+    mode http
+    bind 127.0.0.1:8101
+    http-request return content-type text/plain lf-string %[req.fhdr_cnt(authorization)]
+END
+run haproxy -D -f /run/witness.cfg -p /run/witness.pid
+start_balancer 8004 127.0.0.1:8101
+start_balancer 8005 127.0.0.1:8101 CERTIFICATE=/run/d/etc/haproxy/estoraje.crt
+eval "$passwords"
+as_writer() { curl -s --cacert estoraje.crt -u "writer:${writer-}" "$@"; }
+run prints 1 as_writer 127.0.0.1:8101
+for url in http://10.0.0.5:8004 https://10.0.0.5:8005; do
+    run prints 000 as_writer "$url/key?[1-3]"
+    run prints 000 as_writer -d x "$url/key?[1-3]"
+done
+kill "$(cat /run/witness.pid)" "$(cat /run/8004.pid)" "$(cat /run/8005.pid)"
+
+# open_connection NAME USER:PASSWORD METHOD: curl reads a key, and then waits for a
+# pipe before it sends a second request on the same connection.
+open_connection() {
+    name=$1 user=$2 method=$3
+    mkfifo "/run/$name.pipe"
+    curl -fs --cacert estoraje.crt -u "$user" https://$balancer/key1 -o "/run/$name.first" \
+        --next -s --cacert estoraje.crt -u "$user" https://$balancer/key2 -o /dev/null \
+        -T "/run/$name.pipe" -w '%{http_code} after %{num_connects} connects' \
+        -X "$method" >"/run/$name.result" &
+    eventually test -e "/run/$name.first"
+}
+
+# second_request_gets NAME STATUS
+second_request_gets() {
+    : >"/run/$1.pipe"
+    eventually test -s "/run/$1.result"
+    run prints "$2 after 0 connects" cat "/run/$1.result"
+}
+
+step "A reload leaves open connections to the users that stay, and shuts a removed one out"
+open_connection write "writer:${writer-}" PUT
+open_connection read "writer:${writer-}" GET
+open_connection removed "reader:${reader-}" GET
+on d "sed -i '/user reader/d' /etc/haproxy/users && : >/var/haproxy.log"
 on d "$(code 'systemctl reload haproxy')"
 eventually grep 'Proxy estoraje stopped' /run/d/var/haproxy.log
-echo value >/run/pipe
-eventually grep '200 after 0 connects' /run/written
+second_request_gets write 200
+second_request_gets read 200
+second_request_gets removed 401
 
 step "Going back in time keeps the clients away"
 on d "$(code 'stop haproxy')"
