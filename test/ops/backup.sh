@@ -65,6 +65,15 @@ run prints 16 sh -c "ls $backups | wc -l"
 run prints $backups/estoraje-2020-01-13T023000Z sh -c "ls $backups/*2020* | head -n 1"
 run prints 600 stat -c %a "$(find $backups -type f -size +0)"
 
+step "If the clock is behind all other backups, the unit keeps the newest 14 and the one that it names"
+seq -f "$backups/estoraje-2999-01-%gT023000Z" 11 25 | xargs touch -d 2999-02-01
+for _ in first second; do
+    on e "($(code 'restart estoraje-backup')) >/run/line"
+    on e 'grep "^end of the export: 200 keys" "$(cut -d " " -f 1 /run/line)"'
+    run prints 14 sh -c "ls $backups/estoraje-2999-* | wc -l"
+    run prints 15 sh -c "find $backups -type f -name '*Z' | wc -l"
+done
+
 step "The timer's hour exists on the day on which summer time begins"
 hour=$(sed -n 's/^OnCalendar=//p' .ops/estoraje-backup.timer)
 for zone in GMT0BST,M3.5.0/1,M10.5.0 CET-1CEST,M3.5.0/2,M10.5.0 EET-2EEST,M3.5.0/3,M10.5.0 \
