@@ -55,3 +55,30 @@ tests:
       - eval_time: 60m
         expr: count_over_time(ALERTS{alertstate="firing"}[1h])
         exp_samples: []
+
+  - name: All nodes go down, one after the other, and then one returns
+    interval: 1m
+    input_series:
+      - { series: 'up{job="estoraje", instance="a"}', values: 1x1 0x17 1x9 }
+      - { series: 'up{job="estoraje", instance="b"}', values: 1x3 0x25 }
+      - { series: 'up{job="estoraje", instance="c"}', values: 1x9 0x19 }
+      - { series: 'up{job="other", instance="d"}', values: 1x29 }
+    alert_rule_test:
+      - { eval_time: 9m, alertname: AllNodesDown, exp_alerts: [] }
+      - eval_time: 11m
+        alertname: AllNodesDown
+        exp_alerts:
+          - exp_labels: { job: estoraje, severity: critical }
+            exp_annotations: { summary: No node responds. }
+      - { eval_time: 20m, alertname: AllNodesDown, exp_alerts: [] }
+
+  - name: A slow upgrade, in which each node stops as soon as the previous one is back
+    interval: 1m
+    input_series:
+      - { series: 'up{job="estoraje", instance="a"}', values: 1 0x9 1x29 }
+      - { series: 'up{job="estoraje", instance="b"}', values: 1x10 0x9 1x19 }
+      - { series: 'up{job="estoraje", instance="c"}', values: 1x20 0x9 1x9 }
+    promql_expr_test:
+      - eval_time: 40m
+        expr: count_over_time(ALERTS{severity="critical"}[1h])
+        exp_samples: []
