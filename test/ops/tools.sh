@@ -1,9 +1,10 @@
 #!/bin/sh
 # make test-tools: Run each row of the guide's table "Tools that work unchanged".
-# Each tool sees a value change, and must not go on with the old one.
+# Each tool sees a value change, and must not go on with the old one. Then try the
+# slips with which real clients would destroy or leak a value.
 
-# These three do not work if they are merely unpacked, so we cannot fetch them.
-.ops/need.sh http:httpie nix:nix-bin pip:python3-pip || exit 1
+# These four do not work if they are merely unpacked, so we cannot fetch them.
+.ops/need.sh http:httpie nix:nix-bin pip:python3-pip chromium || exit 1
 NEEDS='ccache rclone'
 . test/support/sandbox.sh
 
@@ -72,5 +73,49 @@ for tool in $tools; do
     run command -v "try_$tool"
     for version in 1.4.2 1.4.3; do "try_$tool" $version; done
 done
+
+step "Without -I and a terminal, HTTPie sends an empty POST, which leaves the value"
+run curl -f -d kept $URL/source
+run sh -c ": | http --headers $URL/source | grep '^HTTP/1.1 400'"
+run prints kept curl -s $URL/source
+
+step "A PUT with only a TTL leaves the value, and does not make it expire"
+run prints 411 curl -s -o /dev/null -w '%{http_code}' -X PUT -H 'TTL: 60' $URL/source
+run prints kept curl -s $URL/source
+run sh -c "! curl -sI $URL/source | grep ^TTL"
+
+# To rclone, "files" is a bucket. It must not try to create that.
+step "An S3 client's copy and rename fail, and leave the source and the target"
+export RCLONE_S3_PROVIDER=Other RCLONE_S3_ENDPOINT=$URL RCLONE_S3_NO_CHECK_BUCKET=true
+run curl -f -d source $URL/files/source
+run curl -f -d 'old target' $URL/files/target
+for action in copyto moveto; do
+    rclone --retries 1 --low-level-retries 1 $action :s3:files/source :s3:files/target 2>/run/error
+    run test $? != 0
+    run sh -c 'cat /run/error && grep -q "status code: 501" /run/error'
+    run prints source curl -s $URL/files/source
+    run prints 'old target' curl -s $URL/files/target
+done
+
+# browse URL: Print the page after its scripts have run. evil.example is 127.0.0.1.
+browse() {
+    timeout 60 chromium --headless --no-sandbox --disable-gpu --dump-dom \
+        --host-resolver-rules='MAP evil.example 127.0.0.1' "$1" 2>/dev/null
+}
+
+./estoraje -port 8100 -dataPath /run/loopback 2>/dev/null &
+eventually curl -f -d 'document.write("secret" + 1)' 127.0.0.1:8100/setting
+
+step "A page of another origin can run a value only if that is stored as a script"
+run curl -f -H 'Content-Type: text/javascript' -d 'document.write("public" + 2)' 127.0.0.1:8100/script
+printf '<script src="http://127.0.0.1:8100/%s"></script>' setting script >page
+run curl -f -H 'Content-Type: text/html' -T page 127.0.0.1:8100/page
+browse http://localhost:8100/page >shown
+run grep public2 shown
+run sh -c '! grep secret1 shown'
+
+step "A foreign name that resolves to loopback gets no page"
+browse http://evil.example:8100/page >shown
+run grep 'no foreign name' shown
 
 step "All steps have passed"
