@@ -3,11 +3,11 @@
 NEEDS='promtool:prometheus zsh'
 . test/support/machines.sh
 
-# replace MACHINES: Lose their disks, and start them again.
+# replace MACHINES [TEXT]: Lose their disks, and start them again. Their journals then have TEXT.
 replace() {
     on "$1" "systemctl stop estoraje && $(code '-type f -delete') && rm /var/estoraje.log"
     on "$1" "$(code '$/ -replace/')"
-    for name in $1; do eventually grep refilling "/run/$name/var/estoraje.log"; done
+    for name in $1; do eventually grep "${2-refilling}" "/run/$name/var/estoraje.log"; done
     on "$1" "$(code 's/ -replace//')"
     on "$1" '! grep -e -replace /etc/default/estoraje'
 }
@@ -76,16 +76,52 @@ case "\$*" in *DELETE*) exit 0 ;; esac
 exec $(command -v curl) "\$@"
 END
 chmod +x /run/careless/curl
+delete_prefix=$(code list_keys)
 run prints '6 keys are left
-exit code 1' enter a "PATH=/run/careless:\$PATH; ($(code 'prefix=old/')
-    ) || echo exit code \$?"
+exit code 1' enter a "PATH=/run/careless:\$PATH; prefix=old/; $delete_prefix || echo exit code \$?"
 
-on a "$(code 'prefix=old/')"
+on a "$(code "prefix='"); $delete_prefix"
 run prints older curl -s '10.0.0.1:8000/?list&prefix=old'
 run has_keys b old
 
 step "Deleting a prefix that has no keys"
-on a "$(code 'prefix=old/')"
+on a "prefix=old/; $delete_prefix"
+
+# paste_into SHELL COMMANDS: An interactive shell goes on after an error.
+paste_into() {
+    case $1 in
+    zsh) paste_into_zsh "$2" ;;
+    *) printf '%s\n' "$2" | setsid -w "$1" -i ;;
+    esac
+}
+
+step "An unset or empty prefix deletes nothing, not even the keys of an earlier listing"
+for shell in bash dash zsh; do
+    for setting in 'unset prefix' prefix=; do
+        echo key1 >keys
+        paste_into $shell "$setting
+$delete_prefix
+echo status \$?" >/run/pasted 2>&1
+        run grep 'prefix: is empty' /run/pasted
+        run grep 'status [1-9]' /run/pasted
+        run has_keys b old
+    done
+done
+
+# A query would take each of these prefixes for "k", "ke" or "k ", unless it is encoded.
+step "A prefix with characters that mean something in a URL deletes only its own keys"
+run curl -f -d spared 10.0.0.1:8000/k%20
+for shell in bash dash zsh; do
+    for prefix in 'k&' 'k#' 'k+' 'k%65' 'k y'; do
+        key=$(jq -rn --arg prefix "$prefix" '$prefix | @uri')1
+        run curl -f -d x "10.0.0.1:8000/$key"
+        run paste_into $shell "prefix='$prefix'
+$delete_prefix"
+        run prints 404 curl -s -w '%{http_code}' "10.0.0.1:8000/$key"
+    done
+done
+run prints spared curl -s 10.0.0.1:8000/k%20
+run has_keys b old
 
 step "make install puts the manual page where man finds it, also for a package"
 on a 'cmp .ops/estoraje.1 /usr/local/share/man/man1/estoraje.1'
@@ -110,6 +146,7 @@ on d 'systemctl stop estoraje'
 run prints 'a b c' list_names
 
 step "Adding a node, whose missing bytes show while its full disk holds up the move"
+cp /run/a/var/lib/private/estoraje/view /run/old-view
 data=/run/d/var/lib/private/estoraje
 mkdir -p $data && mount -t tmpfs -o size=32m none $data
 set_up d
@@ -123,6 +160,18 @@ step "Removing a node"
 on a "$(code 'df -h') && $(code 'curl -X DELETE')"
 eventually is_healthy 'a b c'
 eventually test ! -e /run/d/var/estoraje.pid
+
+step "A new node waits while etcd is rolled back, and joins once the view is back"
+run etcdctl --endpoints 10.0.0.1:2379 put estoraje/view </run/old-view
+set_up e
+eventually grep 'etcd has lost the newest view' /run/e/var/estoraje.log
+eventually sh -c 'curl -s 10.0.0.7:8000/_ready | grep "etcd has lost the newest view"'
+run prints 'a b c' list_names
+on a "$(code 'put estoraje/view')"
+eventually is_healthy 'a b c e'
+run has_keys e old
+on a "$(code 'curl -X DELETE' | sed 's,/d$,/e,')"
+eventually is_healthy 'a b c'
 
 step "Replacing a node"
 replace c
@@ -185,6 +234,14 @@ eventually all_ask_for_consent 'a b c'
 rotate 'a b c' '*.log' -20270105
 mend 'a b c'
 run has_keys a newest
+
+step "All nodes have lost their directories"
+replace 'a b c' 'no member confirms'
+eventually sh -c "($(code 'for node in')) | grep '$(code 'create the file accept-loss')'"
+on b "$(code 'touch /var')"
+eventually is_healthy 'a b c'
+write_keys a rebuilt
+run has_keys c rebuilt
 
 # Only one log has a key. Its rotation 10 has an old value, and 9 has the new one. The node
 # has written once more after that truncation, so 8 has a record but no header. The other
