@@ -13,6 +13,8 @@
 #define RANGE(range)        "Range: bytes=" range "\r\n"
 #define TYPE(type)          "Content-Type: " type "\r\n"
 #define TTL(seconds)        "TTL: " seconds "\r\n"
+#define COPY_SOURCE         "x-amz-copy-source: /bucket/other\r\n"
+#define FORM                "application/x-www-form-urlencoded"
 
 /* This stands for the status of an error that may have any status. */
 #define REFUSED (-1)
@@ -82,7 +84,7 @@ TEST_CASE(values_are_created_replaced_and_deleted) {
           {"PATCH /key", "", REFUSED, "two"},
           {"delete /key", "", REFUSED},
           {"GET /key", "", 200, "one"},
-          {"POST /key", "", 200, ""},
+          {"PUT /key", "", 200, ""},
           {"GET /key", "", 200, "", "ETag: " ETAG "\r\n"},
           {"DELETE /key", "", 200},
           {"GET /key", "", 404, ""},
@@ -162,7 +164,7 @@ TEST_CASE(content_type_is_stored) {
           {"GET /key", "", 200, "2", none},
           {"PUT /key", TYPE(""), 200, "3"},
           {"GET /key", "", 200, "3"},
-          {"PUT /key", TYPE("application/x-www-form-urlencoded"), 200, "4"},
+          {"PUT /key", TYPE(FORM), 200, "4"},
           {"PUT /key", text(TYPE("x/%s"), repeated('y', 9000)), REFUSED, "5"},
           {"GET /key", "", 200, "4", none});
 }
@@ -197,6 +199,40 @@ TEST_CASE(queries_forms_encodings_conditions_and_web_pages_cannot_write) {
           {"DELETE /_nodes/delete/a", origin, 403},
           {"GET /key", origin, 200, "1"},
           {"GET /key", gzip, 200, "1"});
+}
+
+/* The clients that send these writes do not mean to empty the value. */
+TEST_CASE(write_without_a_body_empties_no_value_by_accident) {
+    STEPS({"PUT /key", "", 200, "1"},
+          {"PUT /key", TTL("60"), 411, NULL, "replaces"},
+          {"POST /key", "", 411, NULL, "empty"},
+          {"POST /key", TYPE(FORM), 411},
+          {"POST /key", "", 400, "", "empty"},
+          {"POST /key", TYPE("application/json"), 400, ""},
+          {"POST /key", TYPE(FORM "; charset=utf-8"), 400, ""},
+          {"PUT /key", COPY_SOURCE, 501, ""},
+          {"PUT /key", COPY_SOURCE, 501},
+          {"POST /key", "X-Amz-Copy-Source: other\r\n", 501, "2"},
+          {"DELETE /key", COPY_SOURCE, 501},
+          {"GET /key", COPY_SOURCE, 200, "1", "ETag: " ETAG "\r\n"},
+          {"POST /key", TYPE(FORM), 200, ""},
+          {"GET /key", "", 200, ""});
+}
+
+/* Without this header, a web page could run a value as a script. */
+TEST_CASE(browsers_are_told_not_to_guess_a_type) {
+    const char *nosniff = "\r\nX-Content-Type-Options: nosniff\r\n";
+
+    STEPS({"PUT /key", "", 200, "secret=1", nosniff},
+          {"GET /key", "", 200, "secret=1", nosniff},
+          {"HEAD /key", "", 200, "", nosniff},
+          {"GET /key", RANGE("0-5"), 206, "secret", nosniff},
+          {"GET /key", IF_NONE_MATCH(ETAG), 304, "", nosniff},
+          {"GET /absent", "", 404, "", nosniff},
+          {"GET /%", "", 400, NULL, nosniff},
+          {"GET /?list", "", 200, "key\n", nosniff},
+          {"GET /_export", "", 200, NULL, nosniff},
+          {"GET /_cluster_status", "", 200, NULL, nosniff});
 }
 
 TEST_CASE(read_gets_304_if_the_client_has_the_value) {
@@ -320,6 +356,25 @@ TEST_CASE(standalone_node_describes_itself_and_cannot_be_removed) {
           {"GET /_ready", "", 200});
 }
 /* clang-format on */
+
+TEST_CASE(curl_stores_an_empty_value_only_if_it_is_given_one) {
+    const char *const cases[][3] = {{"-X PUT -H 'TTL: 60'", "411", "old"},
+                                    {"-X POST", "411", "old"},
+                                    {"-d ''", "200", ""},
+                                    {"-T empty", "200", ""},
+                                    {"-T - <empty", "200", ""}};
+    struct node *node = node_run("");
+
+    file_write("empty", "", 0);
+    for (size_t i = 0; i < COUNT(cases); i++) {
+        put(node, "/key", "old");
+        char *status =
+            output("curl -so curl.log -w '%%{http_code}' %s 127.0.0.1:%d/key",
+                   cases[i][0], node->port);
+        assert_string_equal(status, cases[i][1]);
+        expect_read(node, "/key", cases[i][2]);
+    }
+}
 
 TEST_CASE(etag_never_repeats_across_deletes_and_crashes) {
     struct node *node = node_run("-sync second");
@@ -533,4 +588,13 @@ TEST_CASE(metrics_describe_requests_for_keys_and_the_logs) {
                "there is no %s%s with a HELP", metrics[i][0], metrics[i][1]);
     MUST("! grep -Evx '# HELP .*|# TYPE [a-z_]+ (counter|gauge|histogram)|"
          "estoraje_[a-z_]+([{][a-z]+=\".*\"[}])? [0-9.]+' metrics.log");
+}
+
+/* A 5xx raises an alert, which a client's mistake must not do. */
+TEST_CASE(metrics_count_a_conditional_write_as_an_error_of_the_client) {
+    struct node *node = node_run("");
+
+    http_expect(node, "PUT /key", IF_MATCH("*"), "1", 501);
+    assert_true(node_metric(node, "responses_total{code=\"5xx\"}") == 0);
+    assert_true(node_metric(node, "responses_total{code=\"4xx\"}") == 1);
 }

@@ -204,8 +204,10 @@ TEST_CASE(query_ttl_or_file_of_another_kind_changes_nothing) {
                                   text("\n%s", FILE_OF(key)),
                                   text("estoraje export 2\n%s", key)};
 
-    expect_imported(http(node, "PUT /_import?prefix=photos/", "", FILE_OF(key)),
-                    400, 0);
+    struct response refusal =
+        http(node, "PUT /_import?prefix=photos/", "", FILE_OF(key));
+    expect_imported(refusal, 400, 0);
+    assert_null(strstr(refusal.body, "TTL"));
     expect_imported(http(node, "PUT /_import", "TTL: 60\r\n", FILE_OF(key)),
                     400, 0);
     for (size_t i = 0; i < COUNT(bodies); i++) {

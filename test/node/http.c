@@ -12,6 +12,8 @@
 #define VERSION       " HTTP/1.1\r\nHost: h\r\n"
 #define GET           "GET /key" VERSION
 #define PUT           "PUT /key" VERSION
+#define POST          "POST /key" VERSION
+#define EMPTY_PUT     PUT LENGTH("0") "\r\n"
 #define LENGTH(value) "Content-Length: " value "\r\n"
 #define CODING(value) "Transfer-Encoding: " value "\r\n"
 #define CONTINUE      "Expect: 100-continue\r\n"
@@ -205,7 +207,8 @@ static const struct {
     {PUT LENGTH("19") "\r\nGET /a HTTP/1.0\r\n\r\n", "200"},
     {PUT "content-LENGTH:1\r\n\r\n1" GET "\r\n", "200, 200 1"},
     {PUT LENGTH("\t 1\t ") "\r\n1\r\n" GET "\r\n", "200, 200 1"},
-    {PUT "\r\n" GET "\r\n", "200, 200"},
+    {EMPTY_PUT GET "\r\n", "200, 200"},
+    {PUT "\r\n", "411"},
     {PUT CONTINUE LENGTH("1") "\r\n1" GET "\r\n", "200, 200 1"},
     {GET LENGTH("3") "\r\nabc" GET "\r\n", "404, 404"},
     {"DELETE /key" VERSION CODING("chunked") CHUNKED_BODY GET "\r\n",
@@ -214,6 +217,8 @@ static const struct {
     /* Chunks */
     {PUT CODING("CHUNKED") CHUNKED_BODY GET "\r\n", "200, 200 1"},
     {CHUNKED_PUT LAST_CHUNK GET "\r\n", "200, 200"},
+    {POST CODING("chunked") CHUNKED_BODY GET "\r\n", "200, 200 1"},
+    {POST CODING("chunked") "\r\n" LAST_CHUNK, "400"},
     {CHUNKED_PUT "a\r\n0123456789\r\nB\r\nabcdefghijk\r\n" LAST_CHUNK
      GET "\r\n", "200, 200 0123456789abcdefghijk"},
     {CHUNKED_PUT "4\r\n\r\n0\r\r\n" LAST_CHUNK GET "\r\n", "200, 200 \r\n0\r"},
@@ -229,11 +234,11 @@ static const struct {
     {GET "Connection: Upgrade\r\nUpgrade: h2c\r\n\r\n" GET "\r\n", "404, 404"},
 
     /* The end of a connection */
-    {GET "Connection: close\r\n\r\n" PUT "\r\n", "404"},
-    {GET "connection: x, CLOSE ,y\r\n\r\n" PUT "\r\n", "404"},
+    {GET "Connection: close\r\n\r\n" EMPTY_PUT, "404"},
+    {GET "connection: x, CLOSE ,y\r\n\r\n" EMPTY_PUT, "404"},
     {GET "Connection: closed\r\n\r\n" GET "\r\n", "404, 404"},
-    {PUT "\r\n" GET "\r\nGET\r\n" GET "\r\n", "200, 200, 400"},
-    {"GET /key HTTP/1.0\r\n\r\n" PUT "\r\n", "404"},
+    {EMPTY_PUT GET "\r\nGET\r\n" GET "\r\n", "200, 200, 400"},
+    {"GET /key HTTP/1.0\r\n\r\n" EMPTY_PUT, "404"},
     {"GET /key HTTP/1.0\r\nConnection: TE, Keep-Alive\r\n\r\n" GET "\r\n",
      "404, 404"},
 
@@ -306,6 +311,46 @@ TEST_CASE(only_an_acceptable_request_gets_100_continue) {
     /* HTTP/1.0 has no interim responses. */
     expect_head(http_connect(node),
                 "PUT /key HTTP/1.0\r\n" CONTINUE LENGTH("1") "\r\n1", " 200 ");
+}
+
+/* Send a request with this Host, and expect the status. */
+static void expect_for_host(const struct node *node, const char *host,
+                            const char *line, int status) {
+    FILE *connection = http_connect(node);
+
+    http_print(connection, text("%s HTTP/1.1\r\nHost: %s\r\n\r\n", line, host));
+    struct response response = http_finish(connection);
+    EXPECT(response.status == status, "%s for the host %s got %d %s", line,
+           host, response.status, response.body);
+    assert_true(is_one_line(response.body) || status != 403);
+}
+
+/* The owner of a web page can point the page's name at 127.0.0.1. A browser
+ * then lets that page read from the node, and sends that name as the Host. */
+TEST_CASE(node_on_loopback_refuses_a_foreign_host) {
+    const char *const own[] = {
+        "127.0.0.1", "127.0.0.2:80",  "192.0.2.1:8000", "[::1]:8000",
+        "localhost", "a.localhost",   "A.LocalHost:80", "[::ffff:127.0.0.1]",
+        "node:8000", "store.example", "Store.EXAMPLE:1"};
+    const char *const foreign[] = {
+        "page.example",      "page.example:8000", "page.example.",
+        "localhost.example", "page.notlocalhost", "a.localhost.example",
+        "127.0.0.1.example", "a.store.example",   "store.example.test",
+        "store.exam",        "1.2.cafe"};
+    const char *const lines[] = {"GET /key",     "GET /?list", "GET /_export",
+                                 "GET /_health", "GET /",      "DELETE /key"};
+    struct node *node = node_new("a");
+
+    node->host = "127.0.0.2";
+    node->flags = "-host store.example -listen 127.0.0.2";
+    node_start(node);
+    put(node, "/key", "1");
+    for (size_t i = 0; i < COUNT(foreign); i++) {
+        for (size_t j = 0; j < COUNT(lines); j++)
+            expect_for_host(node, foreign[i], lines[j], 403);
+    }
+    for (size_t i = 0; i < COUNT(own); i++)
+        expect_for_host(node, own[i], "GET /key", 200);
 }
 
 /* A client that imitates the messages of nodes must not learn anything, and
