@@ -438,16 +438,60 @@ TEST_CASE(too_many_clients_do_no_harm) {
     WAIT_UNTIL(http_status(node, "GET /0", NULL) == 200);
 }
 
+/* Let this program open so many files, or skip the test. Return the limit that
+ * the program has had before. */
+static struct rlimit file_limit_raise(rlim_t count) {
+    struct rlimit usual;
+
+    getrlimit(RLIMIT_NOFILE, &usual);
+    struct rlimit raised = {.rlim_cur = count, .rlim_max = usual.rlim_max};
+    if (setrlimit(RLIMIT_NOFILE, &raised) < 0)
+        test_skip(text("this user may not open %d files", (int)count));
+    return usual;
+}
+
+/* Watch a node for a moment, and return whether it has hardly run. */
+static bool is_resting(const struct node *node) {
+    enum { WATCH_MS = 500, BUSY_NS = 25000000 };
+    size_t before_ns = node_statistic(node, "schedstat", "");
+
+    sleep_ms(WATCH_MS);
+    return node_statistic(node, "schedstat", "") - before_ns < BUSY_NS;
+}
+
+/* The node must count the descriptors that its parent has left open, although
+ * lower ones are free. Otherwise the clients take all that are left. */
+TEST_CASE(node_that_inherits_descriptors_takes_fewer_clients) {
+    struct node *node = node_new("a");
+    FILE *clients[1000];
+
+    test_needs("bash");
+    struct rlimit usual = file_limit_raise(2 * COUNT(clients));
+    node->prefix = "bash -c 'ulimit -n 1024; for fd in {300..799};"
+                   " do eval \"exec $fd</dev/null\"; done; exec \"$@\"' bash";
+    node_start(node);
+    FILE *early = http_connect(node);
+    http_send(early, "PUT /key", "", noise, VALUE_MAX);
+    assert_int_equal(http_receive(early, false).status, 200);
+    for (size_t i = 0; i < COUNT(clients); i++)
+        clients[i] = http_connect(node);
+    WAIT_UNTIL(is_resting(node));
+    assert_int_equal(http_status(node, "GET /key", NULL), 503);
+
+    http_send(early, "DELETE /key", "", NULL, 0);
+    assert_int_equal(http_receive(early, false).status, 200);
+    WAIT_UNTIL(shell("[ $(cat a/*.log | wc -c) -lt %zu ]", 9 * MIB) == 0);
+    for (size_t i = 0; i < COUNT(clients); i++)
+        fclose(clients[i]);
+    WAIT_UNTIL(http_status(node, "GET /key", NULL) == 404);
+    setrlimit(RLIMIT_NOFILE, &usual);
+}
+
 /* The node could open more files, but poll() would not take them. */
 TEST_CASE(node_takes_about_ten_thousand_connections) {
     enum { PROMISED = 10000, CLIENTS = 10500, FILES = 11000 };
     static FILE *clients[CLIENTS];
-    struct rlimit usual, raised;
-
-    getrlimit(RLIMIT_NOFILE, &usual);
-    raised = (struct rlimit){.rlim_cur = FILES, .rlim_max = usual.rlim_max};
-    if (setrlimit(RLIMIT_NOFILE, &raised) < 0)
-        test_skip("this user may not open 11,000 files");
+    struct rlimit usual = file_limit_raise(FILES);
 
     struct node *node = node_run_without_timeouts("");
     for (int i = 0; i < CLIENTS; i++)

@@ -69,6 +69,22 @@ TEST_CASE(bad_command_line_is_named_and_changes_nothing) {
     MUST("grep -qe -name error.log");
 }
 
+/* The systemd unit has a -dataPath, and the operator's FLAGS follow it. */
+TEST_CASE(second_data_path_is_refused) {
+    const char *const seconds[] = {"-dataPath b", "--dataPath b", "-dataPath=b",
+                                   "--dataPath=b", "-dataPath a"};
+    struct node *node = node_new("a");
+
+    for (size_t i = 0; i < COUNT(seconds); i++) {
+        char *flags = text("-dataPath a -debug %s", seconds[i]);
+
+        expect_refusal(node, flags, 2, "-dataPath");
+        assert_int_equal(node_logged(node, "\n"), 1);
+        MUST("grep -Eq 'systemd|unit' a.log");
+        MUST("test ! -e a && test ! -e b");
+    }
+}
+
 TEST_CASE(help_lists_each_flag) {
     MUST("\"$ESTORAJE\" -help >help.log");
     MUST("head -n 1 help.log | grep -q '^Usage: estoraje'");
@@ -106,6 +122,36 @@ TEST_CASE(node_listens_only_where_it_is_told_to) {
     node_restart(node);
     expect_read(node, "/_nodes_discovery_plain",
                 text("192.0.2.1:%d\n", node->port));
+}
+
+/* On the name's other address, the second node would be a second store, and
+ * each client would meet either of the two. */
+TEST_CASE(port_that_is_taken_on_any_address_of_the_host_is_refused) {
+    const char *const prefixes[] = {"env ADDRESSES=127.0.0.1,127.0.0.2",
+                                    "env ADDRESSES=127.0.0.2,127.0.0.1"};
+    struct node *node = node_new("b");
+
+    node->port = node_run("")->port;
+    for (size_t i = 0; i < COUNT(prefixes); i++) {
+        node->prefix = prefixes[i];
+        expect_refusal(node, "-host twins", 1, text(":%d", node->port));
+    }
+}
+
+/* Many containers lack ::1, although their /etc/hosts has it for localhost. */
+TEST_CASE(host_may_have_an_address_twice_or_one_of_another_machine) {
+    const char *const prefixes[] = {"env ADDRESSES=127.0.0.1,127.0.0.1",
+                                    "env ADDRESSES=127.0.0.1,192.0.2.1",
+                                    "env ADDRESSES=192.0.2.1,127.0.0.1"};
+    struct node *node = node_new("a");
+
+    node->flags = "-host twins";
+    for (size_t i = 0; i < COUNT(prefixes); i++) {
+        node->prefix = prefixes[i];
+        node_start(node);
+        put(node, "/key", "1");
+        node_stop(node);
+    }
 }
 
 TEST_CASE(other_users_cannot_read_the_directory) {

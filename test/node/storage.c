@@ -575,6 +575,49 @@ TEST_CASE(file_system_that_cannot_sync_a_directory_is_refused) {
 }
 
 /* By default, SIGXFSZ would end the process without a word. */
+/* The program starts in the checkout, but each test runs in its sandbox. */
+static char *checkout;
+
+__attribute__((constructor)) static void checkout_find(void) {
+    checkout = realpath(".", NULL);
+}
+
+/* On macOS, fsync() leaves the data in the disk's own cache. We build a server
+ * that has F_FULLFSYNC. It creates a store, writes, compacts, recovers from a
+ * crash, salvages a log, and then prepares to found a cluster. */
+TEST_CASE(each_sync_uses_f_fullfsync_where_that_is_defined) {
+    const char *const paths[] = {"/a\n", "/07.log", "/compacting", ".salvage",
+                                 "/generation"};
+    struct node *node = node_new("a");
+
+    MUST("${CC:-cc} -std=c11 -pthread -DF_FULLFSYNC=51 -o macos"
+         " '%s/estoraje.c' '%s/ring.c'",
+         checkout, checkout);
+    node->prefix = "sh -c 'shift && exec ./macos \"$@\"' sh";
+    node_fault(node, "traced-syncs", true);
+    node_start(node);
+    put_into_log(node, 7, 1, repeated('v', 4 * MIB));
+    put_into_log(node, 7, 2, "precious");
+    WAIT_UNTIL(node_metric(node, "log_bytes") < MIB);
+    node_restart(node);
+    node_stop(node);
+
+    node_damage(node, "precious");
+    MUST("touch a/accept-loss");
+    node_start(node);
+    node_stop(node);
+    node->flags = text("-etcd http://127.0.0.1:%d", port_reserve());
+    node_spawn(node);
+    WAIT_UNTIL(is_listening(node));
+    node_stop(node);
+
+    char *trace = file_read("a.trace", NULL);
+    assert_int_equal(occurrences(trace, "F_FULLFSYNC "),
+                     occurrences(trace, "\n"));
+    for (size_t i = 0; i < COUNT(paths); i++)
+        EXPECT(strstr(trace, paths[i]) != NULL, "%s is not synced", paths[i]);
+}
+
 TEST_CASE(file_size_limit_is_a_disk_error) {
     struct node *node = node_with_a_key("");
 

@@ -21,6 +21,8 @@
  *     hidden-damage    a file's byte at 5 MiB changes when it leaves the cache
  *     no-space         a write fails with ENOSPC, although the disk has space
  *     over-quota       a write fails with EDQUOT
+ *     root-reserve     statvfs() reports a negative number of available blocks,
+ *                      as FreeBSD does once root has used some of its reserve
  *     windows-drive    fstat() fails with ENOENT for a descriptor that was open
  *                      while its file was renamed, as under /mnt/c in WSL 2
  *     starved          each poll() returns 300 ms late
@@ -33,10 +35,15 @@
  *     traced-reads     the file $FAULTS.trace gets an "a" for each advice to
  *                      prefetch, an "r" for each read, and a "d" for each
  *                      advice to drop the cache
+ *     traced-syncs     that file gets a line "fsync PATH" or "F_FULLFSYNC PATH"
+ *                      for each sync
  *
- * As on macOS, SO_SNDTIMEO never ends a connect(), and poll() fails if it gets
- * more than 10,240 descriptors. getcwd() opens and closes the directory, as
- * glibc's does after `umount -l`.
+ * As on macOS, fcntl() has the command F_FULLFSYNC, SO_SNDTIMEO never ends a
+ * connect(), and poll() fails if it gets more than 10,240 descriptors. getcwd()
+ * opens and closes the directory, as glibc's does after `umount -l`.
+ *
+ * If $ADDRESSES is set, each hostname resolves to the addresses in that list,
+ * which are separated by commas.
  *
  * A call that hangs creates the file $FAULTS.NAME.met. If $KILL_AT is N, the
  * node gets SIGKILL just before its Nth write, sync, rename or unlink. If
@@ -55,6 +62,7 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <limits.h>
+#include <netdb.h>
 #include <poll.h>
 #include <pthread.h>
 #include <signal.h>
@@ -66,12 +74,14 @@
 #include <string.h>
 #include <sys/socket.h>
 #include <sys/stat.h>
+#include <sys/statvfs.h>
 #include <time.h>
 #include <unistd.h>
 
 #define SLOW_SECONDS  3
 #define BYTES_PER_US  20
 #define DAMAGE_OFFSET (5 << 20)
+#define F_FULLFSYNC   51 /* This is its number on macOS. */
 #define HUGE_BYTES    (100 << 20)
 #define POLL_MAX      10240
 #define SHORT_BYTES   10
@@ -160,16 +170,26 @@ static void slow_disk_flush(void) {
     pthread_mutex_unlock(&disk);
 }
 
-/* Return whether a descriptor is that of a huge file with `part` in its path.
- * The path of a deleted file ends with "(deleted)". */
+/* Get the path of an open file, or "" if it has none. The path of a deleted
+ * file ends with "(deleted)". */
+static void descriptor_path(int fd, char path[PATH_MAX]) {
+    char link[32];
+
+    snprintf(link, sizeof link, "/proc/self/fd/%d", fd);
+    ssize_t len = readlink(link, path, PATH_MAX - 1);
+    path[len > 0 ? len : 0] = '\0';
+}
+
+/* Return whether a descriptor is that of a huge file with `part` in its
+ * path. */
 static bool is_huge_file(int fd, const char *part) {
-    char link[32], path[PATH_MAX] = "";
+    char path[PATH_MAX];
     struct stat info;
 
     if (fstat(fd, &info) < 0 || info.st_size <= HUGE_BYTES)
         return false;
-    snprintf(link, sizeof link, "/proc/self/fd/%d", fd);
-    return readlink(link, path, sizeof path - 1) > 0 && strstr(path, part);
+    descriptor_path(fd, path);
+    return strstr(path, part) != NULL;
 }
 
 int close(int fd) {
@@ -191,8 +211,36 @@ static bool is_directory(int fd) {
     return fstat(fd, &info) == 0 && S_ISDIR(info.st_mode);
 }
 
-int fsync(int fd) {
+static FILE *trace_open(void) {
+    char path[PATH_MAX];
+
+    snprintf(path, sizeof path, "%s.trace", getenv("FAULTS"));
+    return fopen(path, "a");
+}
+
+static void trace_read(const char *event) {
+    if (!is_on("traced-reads"))
+        return;
+    FILE *trace = trace_open();
+    fputs(event, trace);
+    fclose(trace);
+}
+
+static void trace_sync(int fd, const char *call) {
+    char path[PATH_MAX];
+
+    if (!is_on("traced-syncs"))
+        return;
+    descriptor_path(fd, path);
+    FILE *trace = trace_open();
+    fprintf(trace, "%s %s\n", call, path);
+    fclose(trace);
+}
+
+/* Sync a file or a directory. `call` names what the node has asked for. */
+static int descriptor_sync(int fd, const char *call) {
     kill_if_due();
+    trace_sync(fd, call);
     if (is_huge_file(fd, "/compacting"))
         hang_if("hanging-copy");
 
@@ -209,22 +257,23 @@ int fsync(int fd) {
     return is_on("failing-sync") ? failure(EIO) : REAL(fsync)(fd);
 }
 
+int fsync(int fd) {
+    return descriptor_sync(fd, "fsync");
+}
+
 int fdatasync(int fd) {
     return fsync(fd);
 }
 
-static void trace_add(const char *event) {
-    char path[PATH_MAX];
+/* A program that asks for 64-bit offsets calls these six by these names. */
+int statvfs64(const char *name, struct statvfs64 *info) {
+    int result = REAL(statvfs64)(name, info);
 
-    if (!is_on("traced-reads"))
-        return;
-    snprintf(path, sizeof path, "%s.trace", getenv("FAULTS"));
-    FILE *trace = fopen(path, "a");
-    fputs(event, trace);
-    fclose(trace);
+    if (result == 0 && is_on("root-reserve"))
+        info->f_bavail = (fsblkcnt64_t)-1000;
+    return result;
 }
 
-/* A program that asks for 64-bit offsets calls these five by these names. */
 int fstat64(int fd, struct stat64 *info) {
     if (fd >= 0 && fd < POLL_MAX && is_stale[fd])
         return failure(ENOENT);
@@ -235,6 +284,8 @@ int fcntl64(int fd, int command, ...) {
     bool is_about_locks = command == F_GETLK || command == F_SETLK;
     va_list arguments;
 
+    if (command == F_FULLFSYNC)
+        return descriptor_sync(fd, "F_FULLFSYNC");
     va_start(arguments, command);
     void *argument = va_arg(arguments, void *);
     va_end(arguments);
@@ -252,9 +303,9 @@ int posix_fadvise64(int fd, off64_t offset, off64_t len, int advice) {
     if (advice == POSIX_FADV_DONTNEED && has_damage && is_on("hidden-damage"))
         REAL(pwrite64)(fd, "?", 1, DAMAGE_OFFSET);
     if (advice == POSIX_FADV_WILLNEED)
-        trace_add("a");
+        trace_read("a");
     if (advice == POSIX_FADV_DONTNEED)
-        trace_add("d");
+        trace_read("d");
     return REAL(posix_fadvise64)(fd, offset, len, advice);
 }
 
@@ -283,7 +334,7 @@ ssize_t pread64(int fd, void *data, size_t len, off64_t offset) {
         return failure(EIO);
     if (!is_spared)
         hang_if("hanging-read");
-    trace_add("r");
+    trace_read("r");
     if (is_on("short-read") && len > SHORT_BYTES)
         len = SHORT_BYTES;
 
@@ -334,6 +385,27 @@ int setsockopt(int fd, int level, int name, const void *value, socklen_t len) {
     if (level == SOL_SOCKET && name == SO_SNDTIMEO)
         return 0;
     return REAL(setsockopt)(fd, level, name, value, len);
+}
+
+/* glibc frees the entries of a list one by one, so we may join lists. */
+int getaddrinfo(const char *host, const char *port,
+                const struct addrinfo *hints, struct addrinfo **result) {
+    const char *addresses = getenv("ADDRESSES");
+    char list[256], *rest = list;
+
+    if (addresses == NULL)
+        return REAL(getaddrinfo)(host, port, hints, result);
+    snprintf(list, sizeof list, "%s", addresses);
+    while (rest != NULL) {
+        const char *address = strsep(&rest, ",");
+        int error = REAL(getaddrinfo)(address, port, hints, result);
+
+        if (error != 0)
+            return error;
+        while (*result != NULL)
+            result = &(*result)->ai_next;
+    }
+    return 0;
 }
 
 /* ---- The processor */

@@ -240,6 +240,8 @@ void node_spawn(struct node *node) {
     const char *preload = "";
     bool has_etcd = strstr(node->flags, "-etcd") != NULL;
     const char *name_flag = has_etcd ? text("-name %s", name) : "";
+    bool has_path = strstr(node->flags, "-dataPath") != NULL;
+    const char *path_flag = has_path ? "" : text("-dataPath %s", name);
     char *log = text("%s.log", name);
 
     EXPECT(node->pid == 0, "node %s has been started already", name);
@@ -255,9 +257,9 @@ void node_spawn(struct node *node) {
             text("env LD_PRELOAD=./faults.so FAULTS=\"$SANDBOX/%s\"", name);
     }
     node->pid = process_start("exec >%s 2>&1; exec %s %s \"$ESTORAJE\""
-                              " %s -port %d -dataPath %s %s",
+                              " %s -port %d %s %s",
                               log, preload, node->prefix, name_flag, node->port,
-                              name, node->flags);
+                              path_flag, node->flags);
 }
 
 void node_start(struct node *node) {

@@ -153,7 +153,8 @@ struct node {
     const char *host; /* An IPv4 address, or NULL for 127.0.0.1. */
     pid_t pid;        /* It is 0 once the test has seen the process end. */
 
-    /* These are shell text, which a test may set before it starts the node. */
+    /* These are shell text, which a test may set before it starts the node. A
+     * -dataPath among the flags takes the place of the usual one. */
     const char *prefix;   /* Before the program: "env A=b", "unshare -r". */
     const char *flags;    /* After -port, -dataPath and, with -etcd, -name. */
     bool can_have_faults; /* Preload faults.c. It is true by default. */
