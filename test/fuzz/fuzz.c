@@ -24,6 +24,7 @@
 
 #include <assert.h>
 #include <errno.h>
+#include <netinet/in.h>
 #include <setjmp.h>
 #include <stdbool.h>
 #include <string.h>
@@ -108,6 +109,8 @@ static const struct target {
      CLIENT "GET /a%20b" HTTP "Range: bytes=-9\r\nIf-Range: x\r\n\r\n"
      CLIENT "GET /a%20b" HTTP "Range: bytes=1-3\r\n\r\n"
      CLIENT "DELETE /a%20b?recurse" HTTP "\r\n" WAIT
+     CLIENT "PUT /x" HTTP "Host: a.localhost:1\r\n\r\n" WAIT
+     CLIENT "PUT /x" HTTP "x-amz-copy-source: y\r\n\r\n" WAIT
      CLIENT "PUT //_import" HTTP "Content-Length: 0\r\n\r\n" WAIT,
      "\r\n\r\noun"},
 
@@ -545,6 +548,15 @@ int fake_listen(int fd) {
     return 0;
 }
 
+/* The node listens on loopback, and so it checks each Host. */
+int fake_getsockname(struct sockaddr *address) {
+    struct sockaddr_in loopback = {.sin_family = AF_INET,
+                                   .sin_addr.s_addr = htonl(INADDR_LOOPBACK)};
+
+    memcpy(address, &loopback, sizeof loopback);
+    return 0;
+}
+
 /* Return our end of a new connection. A byte wakes the node's listener. */
 static int dial(void) {
     process.unaccepted = fake_socket();
@@ -591,10 +603,11 @@ static void receive(int *fd) {
     }
 }
 
-/* Answer a transaction as etcd, for which every comparison succeeds. */
+/* Answer a transaction as etcd, for which every comparison succeeds. So a PUT
+ * in the branch "failure", which only probes etcd, has no effect. */
 static void etcd_serve(int fd) {
     receive(&fd);
-    const char *put = strstr(heard.data, "request_put");
+    const char *put = strstr(heard.data, "\"success\":[{\"request_put");
     if (put != NULL) {
         const char *value =
             strstr(put, "\"value\":\"") + strlen("\"value\":\"");

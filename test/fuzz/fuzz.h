@@ -45,6 +45,7 @@ int fake_pipe(int ends[2]);
 int fake_resolve(const char *port, struct addrinfo **result);
 int fake_socket(void);
 int fake_listen(int fd);
+int fake_getsockname(struct sockaddr *address);
 int fake_accept(int fd);
 int fake_connect(int fd);
 ssize_t fake_read(int fd, void *to, size_t len);
@@ -69,6 +70,7 @@ int fake_poll(struct pollfd *fds, nfds_t count, int timeout_ms);
 #define getaddrinfo(host, port, how, out) fake_resolve(port, out)
 #define socket(...)                       fake_socket()
 #define listen(fd, backlog)               fake_listen(fd)
+#define getsockname(fd, address, len)     fake_getsockname(address)
 #define accept(fd, ...)                   fake_accept(fd)
 #define connect(fd, ...)                  fake_connect(fd)
 #define read(...)                         fake_read(__VA_ARGS__)
