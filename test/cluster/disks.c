@@ -332,7 +332,7 @@ TEST_CASE(old_copy_of_a_directory_is_refused_and_revives_no_key) {
     /* The refusal outlasts the memory of the peers. */
     cluster_kill("ab");
     cluster_spawn("abc");
-    expect_exit(c, 1, "-replace, once the other nodes show that etcd has");
+    expect_exit(c, 1, "an empty one with -replace");
     assert_int_equal(node_logged(c, "is an old copy"), 1);
 
     MUST("rm -r c && mv current c && sed -i.intact s/0/x/ c/generation");

@@ -7,8 +7,7 @@
 
 #include <sys/socket.h>
 
-#define ADVICE   "etcdctl put"
-#define GET_VIEW "get --print-value-only estoraje/view"
+#define ADVICE "etcdctl put"
 
 static void await_etcd(const struct node *node, bool is_up) {
     WAIT_UNTIL(is_listening(node));
@@ -80,11 +79,15 @@ TEST_CASE(node_that_has_lost_a_log_waits_for_etcd) {
 }
 
 /* An etcd that has exceeded its quota serves reads, but refuses writes. */
-TEST_CASE(etcd_that_refuses_writes_is_logged_once) {
-    cluster_create();
+static void etcd_run_out_of_space(void) {
     MUST("curl -fso /dev/null 127.0.0.1:%d/v3/maintenance/alarm -d"
          " '{\"action\":\"ACTIVATE\",\"memberID\":1,\"alarm\":\"NOSPACE\"}'",
          etcd.port);
+}
+
+TEST_CASE(etcd_that_refuses_writes_is_logged_once) {
+    cluster_create();
+    etcd_run_out_of_space();
     node_spawn(a);
     WAIT_UNTIL(node_logged(a, "cannot use etcd") > 0);
     pass_time(30);
@@ -101,6 +104,34 @@ TEST_CASE(etcd_that_refuses_writes_is_logged_once) {
     cluster_add("b");
     assert_int_equal(node_logged(a, "cannot use etcd"), 1);
     WAIT_UNTIL(node_logged(a, "etcd is back") == 1);
+}
+
+static char *etcd_revision(void) {
+    return etcdctl("get estoraje/view -w fields | grep '^.Revision'");
+}
+
+/* The nodes have nothing to write, and must find out without a change. */
+TEST_CASE(idle_cluster_notices_that_etcd_refuses_writes) {
+    const char *message = "database space exceeded";
+
+    cluster_start("ab");
+    char *revision = etcd_revision();
+    pass_time(60);
+    etcd_run_out_of_space();
+    pass_time(60);
+    await_etcd(a, false);
+
+    /* The reads that succeed meanwhile must not end the condition. */
+    for (int i = 0; i < 60; i++) {
+        pass_time(1);
+        assert_true(node_metric(a, "etcd_up") == 0);
+    }
+    assert_int_equal(node_logged(a, message), 1);
+
+    etcdctl("alarm disarm");
+    pass_time(60);
+    await_etcd(a, true);
+    assert_string_equal(etcd_revision(), revision);
 }
 
 /* ---- etcd goes back in time */
@@ -126,7 +157,7 @@ static void follow_advice_and_finish(void) {
     await_etcd(a, true);
 
     /* A copy from `etcdctl get` has one more newline, which must do no harm. */
-    etcdctl(GET_VIEW " >saved");
+    etcdctl("get --print-value-only estoraje/view >saved");
     etcdctl("put estoraje/view <saved");
     cluster_add("d");
     load_finish();
@@ -143,7 +174,7 @@ TEST_CASE(emptied_etcd_gets_its_view_back) {
     load_stop();
 
     load_start("abc", MOVING);
-    assert_string_equal(etcdctl(GET_VIEW), "");
+    assert_string_equal(etcd_view(), "");
     follow_advice_and_finish();
 }
 
@@ -173,12 +204,9 @@ TEST_CASE(view_of_our_epoch_with_other_contents_is_not_ours) {
 
     cluster_start("abc");
     for (size_t i = 0; i < COUNT(cases); i++) {
-        char *lines = output("sed '$d; %s' a/view", cases[i][0]);
         int count = node_logged(a, cases[i][1]);
 
-        MUST("echo '%schecksum %08x' >forked", lines,
-             (uint32_t)ring_hash(0, lines, strlen(lines)));
-        etcdctl("put estoraje/view <forked");
+        etcd_fork_view(cases[i][0]);
         WAIT_UNTIL(node_logged(a, cases[i][1]) > count);
         etcdctl("put estoraje/view <a/view");
         await_etcd(a, true);
@@ -243,7 +271,7 @@ TEST_CASE(node_without_logs_stays_out_of_a_restored_etcd) {
     b_begins_two_epochs();
     char *epoch = strtok(json_get(b, "/_cluster_status"), ",");
     etcdctl("put estoraje/view <c/view");
-    char *restored = etcdctl(GET_VIEW);
+    char *restored = etcd_view();
 
     /* Node c hears from etcd first, and then from b. It waits only a second
      * for its peers, which a busy machine could exceed. */
@@ -256,7 +284,7 @@ TEST_CASE(node_without_logs_stays_out_of_a_restored_etcd) {
     node_fault(c, "stopped-clock", false);
 
     await_etcd(c, false);
-    assert_string_equal(etcdctl(GET_VIEW), restored);
+    assert_string_equal(etcd_view(), restored);
     MUST("test ! -e c/00.log");
 }
 
@@ -300,7 +328,7 @@ TEST_CASE(view_of_another_cluster_is_left_alone) {
     node_spawn(d);
     WAIT_UNTIL(knows(d, d));
     etcdctl("put estoraje/view <d/view");
-    char *view = etcdctl(GET_VIEW);
+    char *view = etcd_view();
 
     await_etcd(a, false);
     WAIT_UNTIL(node_logged(a, "another cluster") > 0);
@@ -312,7 +340,7 @@ TEST_CASE(view_of_another_cluster_is_left_alone) {
     node_kill(d);
     load_finish();
     assert_int_equal(node_logged(a, ADVICE), 0);
-    assert_string_equal(etcdctl(GET_VIEW), view);
+    assert_string_equal(etcd_view(), view);
 }
 
 /* An operator who was told of corruption would throw away intact data. */
@@ -337,7 +365,7 @@ TEST_CASE(view_or_log_of_another_version_is_refused_as_that) {
         node_spawn(b);
         expect_exit(b, 1, advice);
         assert_int_equal(node_logged(b, ADVICE), 0);
-        assert_string_equal(etcdctl(GET_VIEW), text("%s\n", contents));
+        assert_string_equal(etcd_view(), text("%s\n", contents));
     }
 }
 
@@ -387,17 +415,76 @@ TEST_CASE(node_that_is_named_as_etcd_stores_nothing) {
     assert_int_equal(node_logged(c, "is not etcd"), 1);
 }
 
-/* Act as a member of etcd that sends some text, and closes the connection. */
-static void impostor_answer(int listener, const char *answer) {
+/* Act as a member of etcd that sends some bytes, and closes the connection. */
+static void impostor_send(int listener, const char *answer, size_t len) {
     char request[4096];
     int fd;
 
     WAIT_UNTIL((fd = accept(listener, NULL, NULL)) >= 0);
-    send(fd, answer, strlen(answer), 0);
+    send(fd, answer, len, 0);
     shutdown(fd, SHUT_WR);
     while (read(fd, request, sizeof request) > 0)
         continue;
     close(fd);
+}
+
+static void impostor_answer(int listener, const char *answer) {
+    impostor_send(listener, answer, strlen(answer));
+}
+
+/* Return the first line in which a node says that it cannot use etcd. Expect
+ * that this line does not call etcd silent. */
+static char *expect_complaint(const struct node *node) {
+    WAIT_UNTIL(node_logged(node, "cannot use etcd") > 0);
+    char *line = output("grep -m 1 'cannot use etcd' %s.log", node->name);
+
+    EXPECT(strstr(line, "silent") == NULL, "the log says: %s", line);
+    return line;
+}
+
+/* Start a node whose etcd sends these bytes, and return its complaint. */
+static char *complaint_about(const char *name, const char *answer, size_t len) {
+    struct node *node = node_new(name);
+    int port = port_reserve(), listener = port_listen(port);
+
+    node->flags = text("-etcd http://127.0.0.1:%d", port);
+    node_spawn(node);
+    impostor_send(listener, answer, len);
+    close(listener);
+    return expect_complaint(node);
+}
+
+TEST_CASE(etcd_that_answers_with_an_error_is_not_called_silent) {
+    const char *error = "HTTP/1.0 503 Service Unavailable\r\n\r\n"
+                        "{\"message\":\"etcdserver: no leader\",\"code\":14}";
+    const char *bare = "HTTP/1.0 502 Bad Gateway\r\n\r\n";
+    char *line = complaint_about("a", error, strlen(error));
+
+    assert_non_null(strstr(line, "etcdserver: no leader"));
+    complaint_about("b", bare, strlen(bare));
+}
+
+/* With --listen-client-http-urls, which etcd 3.4.23 lacks, the usual port only
+ * has gRPC. It sends the settings of HTTP/2, and hangs up on our request. */
+TEST_CASE(etcd_that_has_only_grpc_is_not_called_silent) {
+    static const char settings[] = {0, 0, 6, 4, 0, 0,  0, 0,
+                                    0, 0, 5, 0, 0, 64, 0};
+    char *line = complaint_about("a", settings, sizeof settings);
+
+    assert_non_null(strstr(line, "gRPC"));
+}
+
+TEST_CASE(etcd_that_wants_tls_is_not_called_silent) {
+    cluster_create();
+    etcd_empty();
+    char *url = text("https://127.0.0.1:%d", etcd.port);
+    process_start("exec etcd %s --auto-tls --listen-client-urls %s"
+                  " --advertise-client-urls %s"
+                  " --listen-peer-urls http://127.0.0.1:%d >>etcd.log 2>&1",
+                  etcd.flags, url, url, etcd.peer_port);
+    WAIT_UNTIL(shell("curl -fsk -o /dev/null %s/health", url) == 0);
+    node_spawn(a);
+    assert_non_null(strstr(expect_complaint(a), "TLS"));
 }
 
 /* Half a reply has no view, and yet etcd has not lost it. In the third reply, a

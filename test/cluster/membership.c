@@ -89,19 +89,26 @@ TEST_CASE(second_process_cannot_take_the_directory_of_a_member) {
     assert_true(cluster_is_settled());
 }
 
-/* Each node stays in the view, although it is killed once it has got in. */
+/* Each node stays in the view, although it is killed once it has got in. Nodes
+ * a and b confirm the view. The others come in groups, because each newcomer
+ * waits a second for the members that are down. */
 TEST_CASE(cluster_takes_32_nodes_and_no_more) {
-    cluster_create();
-    for (int i = 0; i < 32; i++) {
-        struct node *node = node_new(text("node%d", i));
+    struct node *group[6];
 
-        node->flags = a->flags;
-        node_spawn(node);
-        WAIT_UNTIL(node_logged(node, "epoch") > 0);
-        node_kill(node);
+    cluster_start("ab");
+    for (size_t count = 2; count < 32; count += COUNT(group)) {
+        for (size_t i = 0; i < COUNT(group); i++) {
+            group[i] = node_new(text("node%zu", count + i));
+            group[i]->flags = a->flags;
+            node_spawn(group[i]);
+        }
+        for (size_t i = 0; i < COUNT(group); i++) {
+            WAIT_UNTIL(node_logged(group[i], "epoch") > 0);
+            node_kill(group[i]);
+        }
     }
-    node_spawn(a);
-    expect_exit(a, 1, "has 32 nodes already");
+    node_spawn(c);
+    expect_exit(c, 1, "has 32 nodes already");
 }
 
 /* The image has a directory with an id, which must not become a member's. */

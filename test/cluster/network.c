@@ -182,6 +182,27 @@ TEST_CASE(etcd_whose_machine_is_off_is_logged_once) {
     assert_int_equal(node_logged(a, "cannot use etcd"), 1);
 }
 
+/* Node c misses a join, and etcd is restored to the view that c knows. The
+ * others cannot tell c of their view, so c confirms the old one to e. */
+TEST_CASE(stale_member_does_not_let_a_newcomer_believe_a_restored_etcd) {
+    network_create();
+    machine_create(e);
+    cluster_add("abc");
+    node_kill(c);
+    node_start(d);
+    WAIT_UNTIL(status_has(d, "\"moving\":false"));
+    etcdctl("put estoraje/view <c/view");
+    for (const char *name = "abd"; *name != '\0'; name++)
+        network_break(c, node_named(*name), "drop");
+    node_spawn(c);
+    WAIT_UNTIL(status_has(c, "\"etcd\":true"));
+
+    expect_kept_waiting("e", "etcd has lost the newest view");
+    network_repair();
+    etcdctl("put estoraje/view <d/view");
+    cluster_settle();
+}
+
 /* ---- Addresses */
 
 TEST_CASE(nodes_have_names_and_ipv6_addresses) {
@@ -205,4 +226,29 @@ TEST_CASE(nodes_have_names_and_ipv6_addresses) {
     assert_true(status_has(f, text("\"[::1]:%d\"", e->port)));
     load_start("aef", SEAMLESS);
     load_finish();
+}
+
+/* The names of a node on a network are not known to it, so it takes any. */
+TEST_CASE(only_a_node_on_loopback_refuses_a_foreign_host) {
+    const char *const cases[][3] = {{"0.0.0.0", "127.0.0.1", "200"},
+                                    {ROUTER, ROUTER, "200"},
+                                    {"::", "[::1]", "200"},
+                                    {"127.0.0.1", "127.0.0.1", "403"},
+                                    {"::1", "[::1]", "403"}};
+
+    network_create();
+    if (shell("ip address show lo | grep -q ::1") != 0)
+        test_skip("this system has no IPv6");
+    for (size_t i = 0; i < COUNT(cases); i++) {
+        char *url = text("'%s:%d/_health'", cases[i][1], e->port);
+
+        e->flags = text("-listen %s", cases[i][0]);
+        node_spawn(e);
+        WAIT_UNTIL(shell("curl -fso /dev/null %s", url) == 0);
+        char *status = output("curl -so /dev/null -w '%%{http_code}'"
+                              " -H 'Host: page.example' %s",
+                              url);
+        assert_string_equal(status, cases[i][2]);
+        node_stop(e);
+    }
 }

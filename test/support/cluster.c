@@ -56,6 +56,18 @@ char *etcdctl(const char *arguments) {
                   etcd.port, arguments);
 }
 
+char *etcd_view(void) {
+    return etcdctl("get --print-value-only estoraje/view");
+}
+
+void etcd_fork_view(const char *script) {
+    char *lines = output("sed '$d; %s' a/view", script);
+
+    MUST("echo '%schecksum %08x' >forked", lines,
+         (uint32_t)ring_hash(0, lines, strlen(lines)));
+    etcdctl("put estoraje/view <forked");
+}
+
 /* ---- The cluster */
 
 struct node *a, *b, *c, *d, *e, *f, *g;
@@ -155,6 +167,34 @@ bool is_unready_with(const struct node *node, const char *part) {
     struct response response = http(node, "GET /_ready", "", NULL);
 
     return response.status == 503 && strstr(response.body, part) != NULL;
+}
+
+/* Like is_unready_with(), but fail the test if etcd no longer has `view`. */
+static bool is_waiting_with(const struct node *node, const char *reason,
+                            const char *view) {
+    EXPECT(strcmp(etcd_view(), view) == 0, "%s", "the view has changed");
+    return is_unready_with(node, reason);
+}
+
+void expect_kept_waiting(const char *names, const char *reason) {
+    char *view = etcd_view();
+
+    cluster_spawn(names);
+    for (const char *name = names; *name != '\0'; name++) {
+        WAIT_UNTIL(is_waiting_with(node_named(*name), reason, view));
+        WAIT_UNTIL(node_logged(node_named(*name), reason) > 0);
+    }
+
+    /* Meanwhile, each node reads the view again, and could act on it. */
+    sleep_ms(2 * MOMENT_MS);
+    for (const char *name = names; *name != '\0'; name++) {
+        const struct node *node = node_named(*name);
+
+        http_expect(node, "GET /key", "", NULL, 503);
+        assert_int_equal(node_logged(node, "etcdctl put"), 0);
+        MUST("test ! -e %s/view", node->name);
+    }
+    assert_string_equal(etcd_view(), view);
 }
 
 char *json_get(const struct node *asked, const char *path) {

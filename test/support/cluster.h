@@ -36,6 +36,12 @@ void etcd_kill(void);
  * is not installed. */
 char *etcdctl(const char *arguments);
 
+/* Return the view that etcd has, as etcdctl prints it. */
+char *etcd_view(void);
+
+/* Put a's view into etcd, changed by a script for sed, with a new checksum. */
+void etcd_fork_view(const char *script);
+
 /* The address that etcd listens on. */
 extern const char *etcd_host;
 
@@ -73,6 +79,10 @@ void cluster_kill(const char *names);
 
 /* Return whether /_ready says 503, with a reason that contains `part`. */
 bool is_unready_with(const struct node *node, const char *part);
+
+/* Start some empty nodes. Expect that each waits outside the cluster, serves no
+ * key, leaves etcd as it is, and gives `reason` in its log and in /_ready. */
+void expect_kept_waiting(const char *names, const char *reason);
 
 /* Return the body of a response to GET without its spaces and newlines. */
 char *json_get(const struct node *asked, const char *path);
