@@ -52,10 +52,12 @@ step "make status shows a node that has been killed"
 run curl -fX DELETE localhost:8000/_nodes/delete/node4
 run make start
 kill -9 "$(cat data/node3.pid)"
-eventually sh -c 'make status | grep -E "^node3 +127.0.0.1:8002 +Ready +no +[0-9]+ +0$"'
+eventually sh -c 'make status | grep -E "^node3 +127.0.0.1:8002 +Unreachable +[0-9]+ +0$"'
+run prints 2 sh -c 'make status | grep -c Ready'
 
 step "The ring page$(command -v chromium >/dev/null || echo ' is skipped without chromium')"
 eventually page_shows '>32 partitions lack a replica'
+eventually page_shows '<td>Unreachable'
 kill -9 "$(cat data/node2.pid)"
 eventually sh -c 'make status | grep "no quorum"'
 run make start
