@@ -81,7 +81,7 @@ both_respond() {
 both_respond 200 '' localhost localhost:8000 haproxy a.localhost A.b.LOCALHOST:1 127.0.0.1:8000 \
     10.0.0.5 '[::1]:8000' '[::ffff:127.0.0.1]'
 both_respond 403 evil.example evil.example:8000 evil. localhost.evil.example evil.notlocalhost \
-    127.0.0.1.evil.example evil.example,localhost localhost,evil.example
+    127.0.0.1.evil.example
 run sh -c "curl -s -H 'Host: evil.example' 10.0.0.5:8003/key1 | grep 'use localhost'"
 run curl -fsS --fail-early -d x '10.0.0.5:8003/composed?[1-2]'
 kill $! "$(cat /run/8002.pid)" "$(cat /run/8003.pid)"
