@@ -129,7 +129,7 @@ $(OPS_TARGETS): test-%: plain-server
 
 # ---- Static checks.
 
-check: ## Check the warnings and the formatting
+check: ## Check the warnings and the formatting, and lint new lines
 check check-portable:
 	@FLAGS='$(ALWAYS)' test/support/check.sh $@
 .PHONY: check check-portable

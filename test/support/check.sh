@@ -17,10 +17,20 @@ if [ "$1" = check-portable ]; then
         zig cc -target $system $FLAGS -Werror -c -o build/checked estoraje.c
         zig cc -target $system $FLAGS -Werror -c -o build/checked ring.c
     done
+
+    # With the wrong feature macros, macOS hides F_FULLFSYNC, and the server would
+    # silently fall back on a sync that does not reach the disk.
+    zig cc -target aarch64-macos $FLAGS -E -dM estoraje.c >build/macros
+    grep -q '^#define F_FULLFSYNC ' build/macros ||
+        { echo 'On macOS, estoraje.c does not see F_FULLFSYNC.' && exit 1; }
+    zig cc -target aarch64-macos $FLAGS -c -o build/checked estoraje.c
+    if grep -aqE '_f(data)?sync' build/checked; then
+        echo 'On macOS, estoraje.c calls fsync() or fdatasync() instead of F_FULLFSYNC.' && exit 1
+    fi
     exit
 fi
 
-.ops/need.sh gcc clang musl-gcc:musl-tools clang-format shellcheck mandoc \
+.ops/need.sh gcc clang musl-gcc:musl-tools clang-format clang-tidy git shellcheck mandoc \
     cmocka.h:libcmocka-dev fuse3/fuse_opt.h:libfuse3-dev
 FLAGS="$FLAGS -idirafter build/tools/include"
 for cc in gcc clang musl-gcc; do
@@ -74,3 +84,32 @@ for name in $names; do
     grep -q "^[a-z].*[ *]$name(" estoraje.c ring.c ||
         { echo "estoraje.c leads to $name(), which does not exist" && exit 1; }
 done
+
+# clang-tidy checks the lines that are new since version 5.10, as .clang-tidy says.
+BASE=cfdb9a2daa78fabc104d77197b07739fad4e3cbd
+git cat-file -e $BASE ||
+    { echo "clang-tidy needs commit $BASE. In a shallow clone, run: git fetch --unshallow" && exit 1; }
+
+# list_new_lines FILE: Print ranges such as "[3,5],[9,9],", or nothing.
+list_new_lines() {
+    git show "$BASE:$1" 2>/dev/null |
+        diff --unchanged-group-format= --old-group-format= \
+            --new-group-format='[%dF,%dL],' --changed-group-format='[%dF,%dL],' - "$1" ||
+        [ $? = 1 ]
+}
+
+changed='' filter=''
+for file in $sources; do
+    lines=$(list_new_lines "$file")
+    [ -n "$lines" ] || continue
+    changed="$changed $file"
+    filter="$filter{\"name\":\"${file#./}\",\"lines\":[${lines%,}]},"
+done
+
+# Without a compiler, build.sh only makes the file that sim/server.c includes.
+CC=true test/sim/build.sh estoraje.c build/tidy
+
+# We hide the output of a run without findings, which counts those in the old lines.
+printf '%s\n' $changed | xargs -I {} -P "$(nproc)" \
+    clang-tidy -quiet -line-filter="[${filter%,}]" {} -- -xc $FLAGS -Ibuild/tidy >build/tidy/log 2>&1 ||
+    { grep -v ' generated\.$' build/tidy/log; exit 1; }
