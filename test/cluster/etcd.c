@@ -93,13 +93,6 @@ TEST_CASE(etcd_that_refuses_writes_is_logged_once) {
     pass_time(30);
     assert_int_equal(node_logged(a, "etcd is back"), 0);
 
-    /* A proposal may succeed late, so the next process must keep its id. */
-    node_kill(a);
-    char *id = file_read("a/id", NULL);
-    node_spawn(a);
-    WAIT_UNTIL(node_logged(a, "cannot use etcd") > 0);
-    assert_string_equal(file_read("a/id", NULL), id);
-
     etcdctl("alarm disarm");
     cluster_add("b");
     assert_int_equal(node_logged(a, "cannot use etcd"), 1);
@@ -512,4 +505,26 @@ TEST_CASE(reply_that_is_damaged_is_not_an_empty_etcd) {
     etcd_start();
     await_etcd(a, true);
     assert_int_equal(node_logged(a, ADVICE), 0);
+}
+
+/* A proposal may succeed late, so the next process must keep its id. The test
+ * plays an etcd without a view, and hangs up on each proposal. */
+TEST_CASE(founder_keeps_its_id_while_its_proposal_is_in_doubt) {
+    struct node *node = node_new("a");
+    int port = port_reserve();
+    int listener = port_listen(port);
+    char *ids[2];
+
+    node->flags = text("-etcd http://127.0.0.1:%d", port);
+    node_fault(node, "stopped-clock", true); /* It then asks only once. */
+    for (size_t i = 0; i < COUNT(ids); i++) {
+        node_spawn(node);
+        impostor_answer(listener, "HTTP/1.0 200 OK\r\n\r\n"
+                                  "{\"responses\":[{\"response_range\":{}}]}");
+        impostor_answer(listener, "");
+        node_kill(node);
+        ids[i] = file_read("a/id", NULL);
+    }
+    assert_true(strtoull(ids[0], NULL, 16) != 0);
+    assert_string_equal(ids[1], ids[0]);
 }

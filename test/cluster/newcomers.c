@@ -154,6 +154,9 @@ TEST_CASE(nodes_that_are_all_rebuilt_wait_for_one_accept_loss) {
     expect_kept_waiting("abc", "accept-loss");
     MUST("touch b/accept-loss");
     expect_empty_cluster();
+
+    /* It has dialed its predecessor's address, which is no news. */
+    assert_int_equal(node_logged(b, " b at "), 0);
 }
 
 TEST_CASE(accept_loss_may_be_there_before_a_rebuilt_node_starts) {

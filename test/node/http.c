@@ -353,6 +353,16 @@ TEST_CASE(node_on_loopback_refuses_a_foreign_host) {
         expect_for_host(node, own[i], "GET /key", 200);
 }
 
+TEST_CASE(ipv4_loopback_counts_also_in_the_form_of_ipv6) {
+    struct node *node = node_new("a");
+
+    if (access("/proc/net/if_inet6", F_OK) != 0)
+        test_skip("this system has no IPv6");
+    node->flags = "-listen ::ffff:127.0.0.1";
+    node_start(node);
+    expect_for_host(node, "page.example", "GET /", 403);
+}
+
 /* A client that imitates the messages of nodes must not learn anything, and
  * must not make the node collect endless input. */
 TEST_CASE(client_cannot_act_as_a_node) {
