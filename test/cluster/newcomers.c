@@ -169,3 +169,13 @@ TEST_CASE(accept_loss_may_be_there_before_a_rebuilt_node_starts) {
     node_spawn(b);
     expect_empty_cluster();
 }
+
+TEST_CASE(accept_loss_may_come_between_two_starts_of_a_rebuilt_node) {
+    cluster_start("abc");
+    disks_replace("abc");
+    expect_kept_waiting("abc", "accept-loss");
+    node_stop(b);
+    MUST("touch b/accept-loss");
+    node_spawn(b);
+    expect_empty_cluster();
+}
