@@ -19,7 +19,7 @@ tests:
         alertname: NodeRestarts
         exp_alerts: &a_restarts
           - exp_labels: { job: estoraje, instance: a, severity: warning }
-            exp_annotations: { summary: a keeps restarting. Its journal says why. }
+            exp_annotations: { summary: a keeps restarting. Its messages say why. }
       - { eval_time: 60m, alertname: NodeRestarts, exp_alerts: *a_restarts }
       - { eval_time: 95m, alertname: NodeRestarts, exp_alerts: [] }
 

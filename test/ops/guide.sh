@@ -3,7 +3,7 @@
 NEEDS='promtool:prometheus zsh'
 . test/support/machines.sh
 
-# replace MACHINES [TEXT]: Lose their disks, and start them again. Their journals then have TEXT.
+# replace MACHINES [TEXT]: Lose their disks, and start them again. Their messages then have TEXT.
 replace() {
     on "$1" "systemctl stop estoraje && $(code '-type f -delete') && rm /var/estoraje.log"
     on "$1" "$(code '$/ -replace/')"
