@@ -37,6 +37,7 @@ static void choose_settings(bool is_calm) {
     tuning.garbage_bytes = (uint64_t)PICK(0, 500, 5000);
     tuning.slice_bytes = (uint64_t)PICK(1, 200, 5000);
     tuning.page_bytes = (uint64_t)PICK(1, 60, 100, 5000);
+    tuning.journal_bytes = (uint64_t)PICK(2048, 4096, 16384);
     tuning.places_at_random = one_in(4);
 
     int max_skew = (int)PICK(0, 1, 25);
@@ -132,7 +133,7 @@ static struct counter {
     long total;
 } * counters;
 
-#define COUNTERS_MAX 64
+#define COUNTERS_MAX 80
 
 /* Count an event, so that the report shows what the runs have covered. */
 void count_if(bool has_happened, const char *name) {
