@@ -182,18 +182,17 @@ on e "$(code 'start estoraje-backup.timer')"
 run prints estoraje-backup.timer list_due_units
 
 step "Salvaging one log in a directory of its own"
-log=/run/stopped.log
-cp /run/a/old-*/07.log $log
+log=/run/stopped.data
+cp /run/a/old-*/07.data $log
 keys=$(grep -ao 'key[0-9]*' $log | sort -u)
 intact=$(($(echo "$keys" | wc -l) - 1))
 mkdir $logs
-sed "s/ $(echo "$keys" | head -n 1) / damage /" $log >$logs/07.log
-on e "$(code 'touch $logs')"
+sed "s/ $(echo "$keys" | head -n 1) / damage /" $log >$logs/07.data
 on e "($(code '-dataPath $logs')) >/run/copied"
 run grep -x "imported $intact keys" /run/copied
 
 step "A backup that breaks off at a lost partition names the cure"
-on b 'systemctl stop estoraje && rm /var/lib/private/estoraje/07.log && systemctl start estoraje'
+on b 'systemctl stop estoraje && rm /var/lib/private/estoraje/07.data && systemctl start estoraje'
 eventually sh -c 'curl 10.0.0.1:8000/_ready | grep accept-loss'
 backup_fails 'broken off.*accept-loss' "$back_up"
 

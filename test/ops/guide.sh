@@ -1,5 +1,6 @@
 #!/bin/sh
 # make test-guide: Follow the tasks of .ops/README.md, except for backups and the load balancer.
+# shellcheck disable=SC2016 # The guide's commands are found by their text.
 NEEDS='promtool:prometheus zsh'
 . test/support/machines.sh
 
@@ -12,39 +13,23 @@ replace() {
     on "$1" '! grep -e -replace /etc/default/estoraje'
 }
 
-# rotate MACHINES LOGS SUFFIX: Rename and compress the logs that match a pattern.
-# The nodes are stopped meanwhile, so that each finds all those logs missing at once.
-rotate() {
-    on "$1" 'systemctl stop estoraje'
-    on "$1" "cd /var/lib/private/estoraje && for log in $2; do
-        mv \$log \${log}$3 && gzip \${log}$3; done"
-    on "$1" 'systemctl start estoraje'
-}
-
-# all_ask_for_consent NAMES: All three nodes run, and want accept-loss on one of these.
-# /_ready lists the names in the order in which the nodes joined, so we sort them.
-all_ask_for_consent() {
-    for address in 10.0.0.1 10.0.0.2 10.0.0.3; do
-        names=$(curl -s $address:8000/_ready | sed -n 's/.*accept-loss in .* of//p')
-        prints "$1" sh -c "echo $names | grep -ow '[a-e]' | sort | xargs" || return 1
-    done
-}
-
-# This is the block of "Put rotated logs back".
-put_back=$(code 'has_records()')
-
-# mend MACHINES: Put the rotated logs back, and accept the loss, as the guide says.
-mend() {
-    eventually all_ask_for_consent "$1"
+# lose_journal MACHINES: Crash their nodes, delete their journals, and start them again.
+# The file estoraje.stop keeps our systemctl from restarting a node too early.
+lose_journal() {
     for name in $1; do
-        on "$name" "systemctl stop estoraje && logs=/var/lib/private/estoraje
-            $put_back
-            systemctl start estoraje"
-        eventually curl -f "$(host "$name"):8000/_health"
+        touch "/run/$name/var/estoraje.stop"
+        run kill -9 "$(cat "/run/$name/var/estoraje.pid")"
     done
-    on "$name" "$(code 'touch /var')"
-    eventually is_healthy 'a b c'
+    for name in $1; do eventually test ! -e "/run/$name/var/estoraje.pid"; done
+    on "$1" 'rm /var/estoraje.stop /var/lib/private/estoraje/estoraje.journal &&
+        systemctl start estoraje'
 }
+
+# count_corrupt DIRECTORY...
+count_corrupt() { find "$@" -name '*.corrupt' | wc -l; }
+
+all_run() { curl -fsS --fail-early '10.0.0.[1-3]:8000/_health'; }
+asks_for_consent() { sh -c "$(code 'for node in')" | grep "$(code 'create the file accept-loss')"; }
 
 list_names() { sh -c "$(code '.[].name')" | sort | xargs; }
 
@@ -179,10 +164,28 @@ eventually is_healthy 'a b c'
 run has_keys c old
 
 step "A corrupt log"
-on b 'systemctl stop estoraje && sed -i s/old/bad/ /var/lib/private/estoraje/07.log &&
+on b 'systemctl stop estoraje && sed -i s/old/bad/ /var/lib/private/estoraje/07.data &&
     systemctl start estoraje'
 eventually is_healthy 'a b c'
-on b "$(code 'rm /var')"
+clean_up="$(code 'aside=') && $(code 'rm -r $aside')"
+run prints 1 count_corrupt /run/b
+on b "$clean_up"
+run prints 0 count_corrupt /run/b
+
+step "A member that has lost its journal in a crash"
+lose_journal b
+eventually grep "$(code 'the logs may lack')" /run/b/var/estoraje.log
+eventually is_healthy 'a b c'
+run prints 32 count_corrupt /run/b
+on b "$clean_up"
+run prints 0 count_corrupt /run/b
+run has_keys b old
+
+step "Old logs that have been copied into a directory"
+on b 'systemctl stop estoraje && touch /var/lib/private/estoraje/07.log && systemctl start estoraje'
+eventually grep "$(code 'logs of two versions')" /run/b/var/estoraje.log
+on b 'mv /var/lib/private/estoraje/07.log ~'
+eventually is_healthy 'a b c'
 
 step "A false alarm of a rollback"
 on b 'systemctl stop estoraje && echo 0 >/var/lib/private/estoraje/generation &&
@@ -200,92 +203,87 @@ on a "$(code 'put estoraje/view')"
 eventually is_healthy 'a b c'
 
 step "Two lost replicas"
-eventually prints 200 sh -c 'cat /run/a/var/lib/private/estoraje/*.log | grep -cx new'
+eventually prints 200 sh -c 'cat /run/a/var/lib/private/estoraje/*.data | grep -cx new'
 replace 'b c'
 eventually sh -c 'curl -s 10.0.0.1:8000/_ready | grep accept-loss'
 on b "$(code 'touch /var')"
 eventually is_healthy 'a b c'
 run has_keys c new
 
-# If the commands rolled the refilled log back, the third node might repair it before a
-# client noticed. So we also check that the log is still the same file.
-step "Rotated logs on two nodes, of which one log has been refilled and has newer values"
-for name in b c; do
-    rotate $name 00.log -20270101
-    eventually is_healthy 'a b c'
-done
-ln /run/b/var/lib/private/estoraje/00.log /run/refilled
-write_keys b newer
-eventually prints 400 sh -c 'cat /run/[bc]/var/lib/private/estoraje/*.log | grep -acx newer'
-rotate 'b c' '0[1-9].log [1-3]?.log' -20270101
-mend 'b c'
-run test /run/b/var/lib/private/estoraje/00.log -ef /run/refilled
-rm /run/refilled # gzip refuses a file with two names.
-on a 'systemctl stop estoraje'
-run has_keys b newer
-on a 'systemctl start estoraje'
+# The file 00.corrupt of a has old values, which must not come back.
+step "Two logs that all replicas have set aside, beside one that has been refilled"
+on a 'systemctl stop estoraje && sed -i s/new/bad/ /var/lib/private/estoraje/00.data &&
+    systemctl start estoraje'
 eventually is_healthy 'a b c'
+write_keys a newer
+eventually prints 600 sh -c 'cat /run/[abc]/var/lib/private/estoraje/*.data | grep -acx newer'
+on 'a b c' 'systemctl stop estoraje'
+on 'a b c' 'sed -i "0,/^newer$/s//wrong/" /var/lib/private/estoraje/07.data \
+    /var/lib/private/estoraje/12.data'
+on 'a b c' 'systemctl start estoraje'
+eventually prints 7 count_corrupt /run/a /run/b /run/c
+eventually all_run
+eventually asks_for_consent
+on b "$(code 'touch /var')"
+eventually is_healthy 'a b c'
+mkdir /run/a/var/tmp
+on a "$(code 'salvage-XXXXXX')
+    $(code '-dataPath $logs')"
 
-# The rotated files of the previous step are still there, and have older values.
-step "Logs that are rotated twice on all nodes"
+# In each of the two logs, the key of the damaged record has gone back to an older value.
+run prints 198 sh -c "curl -s -w '\n' '10.0.0.2:8000/key[1-200]' | grep -cx newer"
+on 'a b c' "$clean_up"
+
+step "All nodes have lost their journals in a crash"
 write_keys a newest
-rotate 'a b c' '*.log' -20270104
-eventually all_ask_for_consent 'a b c'
-rotate 'a b c' '*.log' -20270105
-mend 'a b c'
-run has_keys a newest
+eventually prints 200 sh -c 'cat /run/a/var/lib/private/estoraje/*.data | grep -acx newest'
+lose_journal 'a b c'
+eventually all_run
+eventually asks_for_consent
+on b "$(code 'touch /var')"
+eventually is_healthy 'a b c'
+run prints '' curl -s '10.0.0.1:8000/?list'
+on a "$(code 'salvage-XXXXXX' | sed "s/07 12/$(code 'seq -w')/")
+    $(code '-dataPath $logs')"
+run has_keys c newest
+run prints 96 count_corrupt /run/[abc]/var/lib
 
 step "All nodes have lost their directories"
 replace 'a b c' 'no member confirms'
-eventually sh -c "($(code 'for node in')) | grep '$(code 'create the file accept-loss')'"
+eventually asks_for_consent
 on b "$(code 'touch /var')"
 eventually is_healthy 'a b c'
 write_keys a rebuilt
 run has_keys c rebuilt
 
-# Only one log has a key. Its rotation 10 has an old value, and 9 has the new one. The node
-# has written once more after that truncation, so 8 has a record but no header. The other
-# logs have no records in any rotation, but must get their headers back. One of them has
-# an empty rotation. Sorting the files by name, in either direction, would find the old value.
-step "A standalone node whose logs have been copied and truncated again and again"
-export logs='/run/a store'
-start_alone() { ./estoraje -port 8100 -dataPath "$logs" 2>/dev/null & }
-copy_and_truncate() { for log in "$logs"/*.log; do cp "$log" "$log.$1" && : >"$log"; done; }
-for value in old new; do
-    start_alone
-    eventually curl -f -d $value 127.0.0.1:8100/key
-    kill $! && wait $!
-    [ $value = new ] || cp "$(grep -lx old "$logs"/*.log)" /run/old.log
-done
-with_key=$(grep -lx new "$logs"/*.log)
-cp -p /run/old.log "$with_key.10"
-cp -p /run/old.log "${with_key}_20200101"
-touch -d 2020-01-01 "$logs/07.log.10"
-copy_and_truncate 9
-tail -n 2 "$with_key.9" | dd of="$with_key" bs=999 seek=1 status=none
-copy_and_truncate 8
-gzip "$logs"/*.log.9
-mv "$logs/05.log.9.gz" "$logs/05.log_2027-01-04.gz" # The format of a date can be set.
-sha256sum "$logs"/*.log?* >/run/rotated
-
-step "A rotation that cannot be unpacked is not put back, and neither is an older one"
-cp -a "$logs" /run/damaged
-truncate -s -4 "/run/damaged/${with_key##*/}.9.gz"
-run sh -c "logs=/run/damaged; ! $put_back"
-run test ! -s "/run/damaged/${with_key##*/}"
-
-step "The others are put back and kept, also in zsh"
-run paste_into_zsh "$put_back"
-run sha256sum --check /run/rotated
+step "A standalone node whose directory is moved exits, and goes on once that is back"
+export logs=/run/store
+start_alone() { ./estoraje -port 8100 -dataPath $logs 2>/run/messages & }
+has_key() { prints value curl -s 127.0.0.1:8100/key; }
 start_alone
-eventually prints new curl -s 127.0.0.1:8100/key
-kill $! && wait $!
+eventually curl -f -d value 127.0.0.1:8100/key
+mv $logs /run/moved
+eventually grep "$(code 'has been deleted')" /run/messages
+wait $!
+mv /run/moved $logs
+start_alone
+eventually has_key
 
-# This sandbox has only one user, so fakeroot makes up a second one.
-step "The owner of the logs$(command -v fakeroot >/dev/null || echo ' is skipped without fakeroot')"
-copy_and_truncate 7
-! command -v fakeroot >/dev/null || run prints '7:8 640' env FAKEROOTDONTTRYCHOWN=1 fakeroot sh -c "
-    chown -R 7:8 '$logs' && $put_back >/dev/null
-    stat -c '%u:%g %a' '$logs'/*.log | uniq"
+step "It needs no journal after a clean stop"
+kill $! && wait $!
+rm $logs/estoraje.journal
+start_alone
+eventually has_key
+
+step "It needs consent if its journal is corrupt after a crash"
+kill -9 $! && wait $! 2>/dev/null
+echo damage >$logs/estoraje.journal
+start_alone
+eventually grep "$(code 'the logs may lack').*accept-loss" /run/messages
+wait $!
+run sh -c "$(code 'touch $logs')"
+start_alone
+eventually has_key
+kill $! && wait $!
 
 step "All steps have passed"

@@ -75,7 +75,7 @@ step "make start refills a node whose directory has been deleted"
 rm -r data/node3
 eventually sh -c '! curl localhost:8002/_health'
 run make start
-run grep -x hello data/node3/01.log
+run grep -x hello data/node3/01.data
 
 # node4 stands for a removed node, whose logs could be the last copy of a key.
 step "make start soon names the cure when two directories have been deleted"
