@@ -138,6 +138,15 @@ TEST_CASE(empty_namesake_without_replace_exits_although_no_member_runs) {
     assert_string_equal(etcd_view(), view);
 }
 
+/* They have only borrowed the view, so nobody could put it back. */
+TEST_CASE(waiting_nodes_found_a_cluster_once_etcd_is_emptied) {
+    cluster_start("abc");
+    disks_replace("abc");
+    expect_kept_waiting("abc", UNCONFIRMED);
+    etcdctl("del estoraje/view");
+    cluster_settle();
+}
+
 /* Expect that the cluster comes back without keys, and uses the file up. */
 static void expect_empty_cluster(void) {
     cluster_settle();
