@@ -240,13 +240,13 @@ for url in http://10.0.0.5:8004 https://10.0.0.5:8005; do
 done
 kill "$(cat /run/witness.pid)" "$(cat /run/8004.pid)" "$(cat /run/8005.pid)"
 
-# open_connection NAME USER:PASSWORD METHOD: curl reads a key, and then waits for a
-# pipe before it sends a second request on the same connection.
+# open_connection NAME USER:PASSWORD METHOD [USER:PASSWORD]: curl reads a key, and then
+# waits for a pipe before it sends a second request on the same connection.
 open_connection() {
     name=$1 user=$2 method=$3
     mkfifo "/run/$name.pipe"
     curl -fs --cacert estoraje.crt -u "$user" https://$balancer/key1 -o "/run/$name.first" \
-        --next -s --cacert estoraje.crt -u "$user" https://$balancer/key2 -o /dev/null \
+        --next -s --cacert estoraje.crt -u "${4:-$user}" https://$balancer/key2 -o /dev/null \
         -T "/run/$name.pipe" -w '%{http_code} after %{num_connects} connects' \
         -X "$method" >"/run/$name.result" &
     eventually test -e "/run/$name.first"
@@ -263,12 +263,15 @@ step "A reload leaves open connections to the users that stay, and shuts a remov
 open_connection write "writer:${writer-}" PUT
 open_connection read "writer:${writer-}" GET
 open_connection removed "reader:${reader-}" GET
+open_connection added "reader:${reader-}" GET newcomer:secret
+on d "echo 'user newcomer insecure-password secret' >>/etc/haproxy/users"
 on d "sed -i '/user reader/d' /etc/haproxy/users && : >/var/haproxy.log"
 on d "$(code 'systemctl reload haproxy')"
 eventually grep 'Proxy estoraje stopped' /run/d/var/haproxy.log
 second_request_gets write 200
 second_request_gets read 200
 second_request_gets removed 401
+second_request_gets added 200
 
 step "Going back in time keeps the clients away"
 on d "$(code 'stop haproxy')"
