@@ -178,7 +178,7 @@ TEST_CASE(corrupt_or_missing_log_is_refilled) {
     MUST("mv c/id.intact c/id");
 
     /* One flipped bit makes the header look like that of another version. */
-    MUST("rm %s && sed -i '1s/^estoraje 4/estoraje 5/' %s", set_aside, log);
+    MUST("rm %s && sed -i '1s/^estoraje 6/estoraje 7/' %s", set_aside, log);
     node_spawn(c);
     expect_exit(c, 1, "corrupt");
 
@@ -245,7 +245,7 @@ TEST_CASE(accept_loss_does_nothing_while_a_majority_is_intact) {
 /* Empty the directories of some nodes, and wait until b asks for help. */
 static void lose_directories(const char *names) {
     cluster_kill(names);
-    MUST("rm [%s]/*.log", names);
+    MUST("rm [%s]/*.data", names);
     cluster_spawn(names);
     WAIT_UNTIL(is_unready_with(b, "accept-loss"));
     WAIT_UNTIL(node_logged(b, "accept-loss") > 0);
@@ -286,26 +286,26 @@ TEST_CASE(lost_majority_needs_accept_loss_each_time) {
 }
 
 /* One pattern of logrotate hits all replicas. We restart each node as systemd
- * would, and then do what the guide says. */
+ * would, and then put the files back. */
 TEST_CASE(log_that_is_rotated_on_all_nodes_can_be_put_back) {
     char *key = key_in_log(7, 0);
 
     cluster_start("abc");
     put(a, key, "precious");
     cluster_signal("abc", SIGSTOP);
-    MUST("for log in [abc]/07.log; do mv $log $log.1 && : >$log; done");
+    MUST("for log in [abc]/07.data; do mv $log $log.1 && : >$log; done");
     cluster_signal("abc", SIGCONT);
     for (char name = 'a'; name <= 'c'; name++) {
-        expect_exit(node_named(name), 1, "07.log has been");
+        expect_exit(node_named(name), 1, "07.data has been");
         node_spawn(node_named(name));
-        expect_exit(node_named(name), 1, "07.log is corrupt at offset 0");
+        expect_exit(node_named(name), 1, "07.data is corrupt at offset 0");
     }
     cluster_spawn("abc");
     WAIT_UNTIL(node_logged(b, "accept-loss") > 0);
 
     for (char name = 'a'; name <= 'c'; name++) {
         node_stop(node_named(name));
-        MUST("mv %c/07.log.1 %c/07.log", name, name);
+        MUST("mv %c/07.data.1 %c/07.data", name, name);
         node_spawn(node_named(name));
     }
     WAIT_UNTIL(is_listening(b));

@@ -58,7 +58,7 @@ TEST_CASE(node_that_has_lost_a_log_waits_for_etcd) {
     put(a, "/key", "precious");
     etcd_kill();
     node_kill(c);
-    MUST("rm $(grep -l precious c/*.log)");
+    MUST("rm $(grep -l precious c/*.data)");
     cluster_spawn("bc");
     await_etcd(c, false);
     http_expect(c, "GET /_ready", "", NULL, 503);
@@ -230,7 +230,7 @@ static void b_begins_two_epochs(void) {
     for (int i = 0; i < 2; i++) {
         if (b->pid != 0)
             node_kill(b);
-        MUST("rm b/00.log");
+        MUST("rm b/00.data");
         node_move(b);
     }
 }
@@ -260,7 +260,7 @@ TEST_CASE(moving_on_a_restored_etcd_does_not_undo_a_join) {
 TEST_CASE(node_without_logs_stays_out_of_a_restored_etcd) {
     cluster_start("abc");
     cluster_kill("ac");
-    MUST("rm c/*.log");
+    MUST("rm c/*.data");
     b_begins_two_epochs();
     char *epoch = strtok(json_get(b, "/_cluster_status"), ",");
     etcdctl("put estoraje/view <c/view");
@@ -278,7 +278,7 @@ TEST_CASE(node_without_logs_stays_out_of_a_restored_etcd) {
 
     await_etcd(c, false);
     assert_string_equal(etcd_view(), restored);
-    MUST("test ! -e c/00.log");
+    MUST("test ! -e c/00.data");
 }
 
 /* As above, but b is down while c notes its loss, which begins a second
@@ -289,13 +289,13 @@ TEST_CASE(node_exits_rather_than_vote_in_a_history_without_its_loss) {
     node_kill(b);
     put(a, "/key", "value");
     cluster_kill("ac");
-    MUST("rm c/*.log");
+    MUST("rm c/*.data");
     b_begins_two_epochs();
     node_kill(b);
     etcdctl("put estoraje/view <c/view");
 
     node_spawn(c);
-    WAIT_UNTIL(access("c/31.log", F_OK) == 0);
+    WAIT_UNTIL(access("c/31.data", F_OK) == 0);
     node_spawn(b);
     expect_exit(c, 1, "empty directory");
     assert_false(is_ready(b));
@@ -308,7 +308,7 @@ TEST_CASE(member_without_view_cannot_accept_a_loss_on_its_own) {
     put(c, "/key", "value");
     WAIT_UNTIL(node_stores(c, "value"));
     node_kill(c);
-    MUST("rm c/view $(grep -L value c/*.log) && touch c/accept-loss");
+    MUST("rm c/view $(grep -L value c/*.data) && touch c/accept-loss");
     node_spawn(c);
     expect_exit(c, 1, "empty directory");
 }
@@ -340,7 +340,7 @@ TEST_CASE(view_of_another_cluster_is_left_alone) {
 TEST_CASE(view_or_log_of_another_version_is_refused_as_that) {
     const char *const files[][2] = {{"view", "estoraje 6 and so on"},
                                     {"view", "estoraje 50 and so on"},
-                                    {"07.log", "estoraje 6 and so on"}};
+                                    {"07.data", "estoraje 7 and so on"}};
     const char *advice = "run that version, or see \"Versions\"";
 
     cluster_create();

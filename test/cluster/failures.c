@@ -58,7 +58,7 @@ TEST_CASE(refill_passes_slow_uploads_and_sends_most_values_once) {
                    NULL);
     node_kill(c);
     size_t bytes = cluster_io("ab", "wchar:");
-    MUST("rm c/*.log");
+    MUST("rm c/*.data");
     cluster_add("c");
     assert_in_range(cluster_io("ab", "wchar:") - bytes, 50 * MIB, 80 * MIB);
 }

@@ -117,7 +117,8 @@ TEST_CASE(machines_from_one_image_become_different_members) {
     f->flags = "";
     node_start(f);
     node_stop(f);
-    MUST("echo 0123456789abcdef >f/id && cp -r f a && cp -r f b && cp -r f c");
+    MUST("printf '0123456789abcdef ' >f/id");
+    MUST("cp -r f a && cp -r f b && cp -r f c");
     cluster_add("ab");
     cluster_add("c");
 }
@@ -456,9 +457,9 @@ TEST_CASE(sizes_and_the_log_show_what_a_refill_has_yet_to_bring) {
     double all_bytes = cluster_start_with_records();
 
     cluster_kill("bc");
-    MUST("rm b/10.log c/1?.log");
+    MUST("rm b/10.data c/1?.data");
     node_spawn(b);
-    WAIT_UNTIL(access("b/10.log", F_OK) == 0);
+    WAIT_UNTIL(access("b/10.data", F_OK) == 0);
     node_kill(b);
     node_spawn(c);
     WAIT_UNTIL(is_listening(c));

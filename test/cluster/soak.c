@@ -157,7 +157,7 @@ static void node_begin(struct node *node, bool is_empty) {
     if (is_empty)
         MUST("rm -rf %s", path);
     else
-        MUST("for log in %s/*.log; do"
+        MUST("for log in %s/*.data; do"
              " dd if=\"$log\" iflag=nocache count=0 status=none; done",
              path);
     node_spawn(node);

@@ -1,10 +1,10 @@
 /*
- * formats.c - Fixed examples of a log, a view, an export and the messages.
+ * formats.c - Fixed examples of the files, an export and the messages.
  *
- * Any version 5.x must read the directories of version 5.0, and work beside the
+ * Any version 6.x must read the directories of version 6.0, and work beside the
  * release before it. So if one of these tests fails, change the server and not
  * the example. Node a is real, and the test plays node b. placement.c pins the
- * hash.
+ * hash, and migration.c the directories of version 5.
  */
 #include "../support/harness.h"
 
@@ -14,7 +14,7 @@
 
 #include "../../ring.h"
 
-#define HEADER "estoraje 4 partition 03 synced 000000000000011d 87e258d9\n"
+#define HEADER "estoraje 6 03 5be07755 000002 shut 00000000011d 8f98d0d3\n"
 #define VALUE                                                       \
     "16b54caa 00000055 00060a0b0c0d0e01-a1a2a3a4a5a6a7a8 00000000 " \
     "a%2021 text/plain\nhello\n"
@@ -85,13 +85,14 @@ static void member_create(void) {
     a = node_new("a");
     b = node_new("b");
     a->flags = text("-etcd http://127.0.0.1:%d", port_reserve());
-    MUST("mkdir a && echo 0aaaaaaaaaaaaaaa >a/id && printf '%s' >a/view",
-         view_text(12, ""));
+    MUST("mkdir a && printf '0aaaaaaaaaaaaaaa a' >a/id");
+    MUST("printf '%s' >a/view", view_text(12, ""));
     for (int p = 0; p < 32; p++) {
-        char *line = text("estoraje 4 partition %02d synced %016x ", p, 0x39);
+        char *line =
+            text("estoraje 6 %02d 5be07755 000002 shut %012x ", p, 0x39);
         char *header = text("%s%08x\n", line, checksum(line));
 
-        file_write(text("a/%02d.log", p), header, strlen(header));
+        file_write(text("a/%02d.data", p), header, strlen(header));
     }
 }
 
@@ -144,7 +145,7 @@ static FILE *member_start_and_dial(const char *view) {
 
 TEST_CASE(replica_reads_a_fixed_directory_and_gives_fixed_replies) {
     member_create();
-    file_write("a/03.log", LOG, strlen(LOG));
+    file_write("a/03.data", LOG, strlen(LOG));
     MUST("echo 000000000000000c >a/generation");
     FILE *link = member_start_and_dial(view_text(12, ""));
 
@@ -161,7 +162,7 @@ TEST_CASE(replica_reads_a_fixed_directory_and_gives_fixed_replies) {
     receive(link, text("KEYS 4 0 0 0 0 0 0 0 0 %s", with_body("", LISTED)));
 
     /* A standalone node shows what the records mean. */
-    MUST("mkdir b && cp a/*.log b");
+    MUST("mkdir b && cp a/*.data b");
     node_start(b);
     expect_read(b, "/x", "until 2100");
     expect_read(b, "/y142", NULL);
@@ -182,7 +183,14 @@ TEST_CASE(replica_writes_a_fixed_log) {
                 text("HAVE 1 0 0 0 " ANY " " ANY " " ANY " 0 0 0 0 %s\n", key));
     }
     node_stop(a);
-    assert_string_equal(file_read("a/03.log", NULL), LOG);
+
+    /* Each process chooses a salt of its own. */
+    char *log = file_read("a/03.data", NULL);
+    char *line = text("estoraje 6 03 %.8s 000002 shut 00000000011d ",
+                      log + strlen("estoraje 6 03 "));
+    assert_string_equal(log, text("%s%08x\n%s", line, checksum(line),
+                                  VALUE TOMBSTONE EXPIRING));
+    assert_string_equal(file_read("a/id", NULL), "0aaaaaaaaaaaaaaa a");
 }
 
 TEST_CASE(node_saves_a_fixed_view) {
@@ -333,6 +341,50 @@ TEST_CASE(listing_judges_an_expiry_by_the_beginning_of_its_page) {
     assert_string_equal(http_finish(client).body, "x\n");
 }
 
+/* ---- The journal */
+
+#define PAGE_BYTES 4096
+
+static void journal_put(long page, const char *bytes) {
+    FILE *journal = fopen("a/estoraje.journal", "r+");
+
+    assert_non_null(journal);
+    fseek(journal, page * PAGE_BYTES, SEEK_SET);
+    fputs(bytes, journal);
+    fclose(journal);
+}
+
+/* The log has lost all its records. Their two commits are on the last page of
+ * the ring, and on its first. The entry with the serial 1 is from an earlier
+ * file of the log, and would destroy the first record. */
+TEST_CASE(node_replays_a_fixed_journal) {
+    member_create();
+    MUST("echo 'estoraje 6 03 5be07755 000002 open 000000000039 fe10fceb'"
+         " >a/03.data && truncate -s 32M a/estoraje.journal");
+    journal_put(0, "estoraje 6 journal 5be07755 000000003bfd 000000003bfe "
+                   "134f3471\n");
+    journal_put(7679, "a6bc406a 000000fd 0000000000003bfd-000000005be07755 "
+                      "00000000 commit \n"
+                      "03 000002 000000000039 000099\n" VALUE TOMBSTONE "\n");
+    journal_put(1, "baaa8c92 00000111 0000000000003bfe-000000005be07755 "
+                   "00000000 commit \n"
+                   "03 000002 0000000000d2 00004b\n" EXPIRING
+                   "03 000001 000000000039 000044\n" TOMBSTONE "\n");
+    node_spawn(a);
+    WAIT_UNTIL(is_listening(a));
+    assert_string_equal(output("sed 1d a/03.data"), VALUE TOMBSTONE EXPIRING);
+    assert_true(node_metric(a, "keys") == 3);
+}
+
+TEST_CASE(new_store_has_a_fixed_id_and_fixed_first_lines) {
+    node_run("");
+    MUST("grep -Eqx '0{16} [a-z]*' a/id && test $(wc -l <a/id) = 0");
+    MUST("grep -Eqx 'estoraje 6 31 [0-9a-f]{8} 000001 open 0{10}39 [0-9a-f]{8}'"
+         " a/31.data");
+    MUST("head -n 1 a/estoraje.journal | grep -Eqx"
+         " 'estoraje 6 journal [0-9a-f]{8}( [0-9a-f]{12}){2} [0-9a-f]{8}'");
+}
+
 /* ---- Exports */
 
 /* An old log may have a key whose path is now reserved. It is not exported. */
@@ -341,9 +393,9 @@ TEST_CASE(node_writes_and_imports_a_fixed_export) {
         "00000047 00060a0b0c0d0e04-a1a2a3a4a5a6a7a8 00000000 _import \n\n";
 
     member_create();
-    MUST("printf '%08x %s' >>a/07.log", checksum(reserved), reserved);
-    file_write("a/03.log", LOG, strlen(LOG));
-    MUST("mkdir b && cp a/*.log b");
+    MUST("printf '%08x %s' >>a/07.data", checksum(reserved), reserved);
+    file_write("a/03.data", LOG, strlen(LOG));
+    MUST("mkdir b && cp a/*.data b");
     node_start(b);
     assert_true(node_metric(b, "keys") == 4);
     char *file = http_expect(b, "GET /_export", "", NULL, 200).body;

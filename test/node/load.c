@@ -431,7 +431,7 @@ TEST_CASE(too_many_clients_do_no_harm) {
     http_send(early, "DELETE /key", "", NULL, 0);
 
     /* The padding of all logs takes up to 8 MiB. */
-    WAIT_UNTIL(shell("[ $(cat a/*.log | wc -c) -lt %zu ]", 9 * MIB) == 0);
+    WAIT_UNTIL(shell("[ $(cat a/*.data | wc -c) -lt %zu ]", 9 * MIB) == 0);
 
     for (size_t i = 0; i < COUNT(clients); i++)
         fclose(clients[i]);
@@ -480,7 +480,7 @@ TEST_CASE(node_that_inherits_descriptors_takes_fewer_clients) {
 
     http_send(early, "DELETE /key", "", NULL, 0);
     assert_int_equal(http_receive(early, false).status, 200);
-    WAIT_UNTIL(shell("[ $(cat a/*.log | wc -c) -lt %zu ]", 9 * MIB) == 0);
+    WAIT_UNTIL(shell("[ $(cat a/*.data | wc -c) -lt %zu ]", 9 * MIB) == 0);
     for (size_t i = 0; i < COUNT(clients); i++)
         fclose(clients[i]);
     WAIT_UNTIL(http_status(node, "GET /key", NULL) == 404);

@@ -100,7 +100,7 @@ TEST_CASE(flags_may_have_two_dashes_or_an_equals_sign) {
 
     put(node, "/loud", "1");
     WAIT_UNTIL(node_logged(node, "loud") == 1);
-    assert_int_equal(access("a b/00.log", F_OK), 0);
+    assert_int_equal(access("a b/00.data", F_OK), 0);
 }
 
 /* A network namespace keeps the default port free. */
@@ -109,7 +109,7 @@ TEST_CASE(program_runs_without_flags) {
         test_skip("unshare and ip cannot create a network namespace");
     MUST("unshare -rn sh -c 'ip link set lo up; \"$ESTORAJE\" 2>node.log &"
          " until curl -fs -d 1 127.0.0.1:8000/key; do sleep 0.05; done'");
-    assert_int_equal(access("data/00.log", F_OK), 0);
+    assert_int_equal(access("data/00.data", F_OK), 0);
 }
 
 /* A node has no authentication, so by default only its machine may reach it. */

@@ -20,21 +20,9 @@ static struct node *node_with_a_key(const char *flags) {
     return node;
 }
 
-/* Return the offset at which that log's padding begins. */
+/* Return the size of that log, unless it has zeros. */
 static size_t records_end(void) {
     return strlen(file_read(path, NULL));
-}
-
-static void directory_copy(const char *from, const char *to) {
-    MUST("rm -rf %s && cp -R %s %s", to, from, to);
-}
-
-/* The node must fail to start, and must leave its directory as it is. */
-static void expect_refusal(struct node *node, const char *reason) {
-    directory_copy("a", "refused");
-    node_spawn(node);
-    expect_exit(node, 1, reason);
-    MUST("diff -r -x lock a refused");
 }
 
 /* ---- Recovery */
@@ -57,32 +45,8 @@ TEST_CASE(restart_keeps_etag_type_and_deletes) {
     expect_read(node, "/empty", "");
 }
 
-/* The records add up to a little over three times the padding. */
-TEST_CASE(small_writes_overwrite_padding_and_a_stop_cuts_it_off) {
-    static const char zeros[256 * 1024];
-    struct node *node = node_with_a_key("");
-    size_t size, old_size = 0, size_count = 0;
-
-    for (int i = 0; i < 200; i++, old_size = size) {
-        put(node, "/key", repeated('v', 4000));
-        char *bytes = file_read(path, &size);
-        size_t padding_bytes = size - strlen(bytes);
-        assert_in_range(padding_bytes, 0, sizeof zeros);
-        assert_memory_equal(bytes + strlen(bytes), zeros, padding_bytes);
-        if (size != old_size)
-            size_count++;
-    }
-    assert_in_range(size_count, 1, 5);
-    node_restart(node);
-    assert_int_equal(node_logged(node, "unfinished write"), 0);
-    put(node, "/key", "last-value");
-    node_stop(node);
-    file_read(path, &size);
-    assert_int_equal(size, records_end());
-}
-
 /* A power failure leaves the log as it was before a write, then a part of the
- * new record, and then perhaps padding or bytes that were never written. */
+ * new record, and then perhaps zeros or bytes that were never written. */
 TEST_CASE(torn_write_is_discarded) {
     const struct {
         size_t percent_kept, filler_bytes;
@@ -116,17 +80,19 @@ TEST_CASE(torn_write_is_discarded) {
     }
 }
 
-/* Of two records that overwrite padding, only the second reaches the disk. A
- * later write fills the hole exactly, and is too large to get new padding. */
+/* Of two records that nobody has synced, only the second reaches the disk. A
+ * later write fills the hole exactly. */
 TEST_CASE(record_behind_a_hole_never_comes_back) {
     const char *value = repeated('v', 40000);
-    struct node *node = node_with_a_key("");
+    struct node *node = node_with_a_key("-sync second");
     char *before = file_read(path, NULL);
 
+    node_fault(node, "hanging-sync", true);
     put(node, "/key", value);
     size_t hole_end = records_end(), len;
     put(node, "/key", "stray-value");
     node_kill(node);
+    node_fault(node, "hanging-sync", false);
     char *bytes = file_read(path, &len);
     strncpy(bytes, before, hole_end); /* This fills up with zeros. */
     file_write(path, bytes, len);
@@ -185,7 +151,7 @@ TEST_CASE(damage_is_noticed_after_a_crash) {
         pass_time(60);
         node_kill(node);
         node_damage(node, "new-value");
-        expect_refusal(node, path);
+        expect_refused_start(node, path);
         MUST("rm -r a");
     }
 }
@@ -234,7 +200,7 @@ TEST_CASE(damage_under_a_running_node_is_never_served) {
 
 /* Each round finds the NN.corrupt of an earlier one. The round with "rm" shows
  * that no key comes back from there, and that accept-loss acts only once. The
- * third round turns the last record into zeros, which look like padding. */
+ * third round turns the last record into zeros. */
 TEST_CASE(damaged_log_is_refused_until_the_loss_is_accepted) {
     const struct {
         const char *damage, *value;
@@ -257,10 +223,10 @@ TEST_CASE(damaged_log_is_refused_until_the_loss_is_accepted) {
              cases[i].damage);
 
         bool has_both = i > 0 && access(path, F_OK) == 0;
-        expect_refusal(node, has_both ? path : "accept-loss");
+        expect_refused_start(node, has_both ? path : "accept-loss");
         file_write("a/accept-loss", "", 0);
         if (has_both) {
-            expect_refusal(node, ".corrupt exists");
+            expect_refused_start(node, ".corrupt exists");
             MUST("rm a/*.corrupt");
         }
         node_start(node);
@@ -273,13 +239,13 @@ TEST_CASE(damaged_log_is_refused_until_the_loss_is_accepted) {
 
 TEST_CASE(incomplete_or_mixed_up_backup_is_refused) {
     struct node *node = node_with_a_key("");
-    const char *sibling = strcmp(path, "a/00.log") ? "00.log" : "01.log";
+    const char *sibling = strcmp(path, "a/00.data") ? "00.data" : "01.data";
 
     node_stop(node);
-    MUST("mv a intact && mkdir a && cp intact/*.log a && rm a/%s", sibling);
-    expect_refusal(node, sibling);
+    MUST("mv a intact && mkdir a && cp intact/*.data a && rm a/%s", sibling);
+    expect_refused_start(node, sibling);
     MUST("cp %s a/%s", path, sibling);
-    expect_refusal(node, sibling);
+    expect_refused_start(node, sibling);
 }
 
 /* ---- Salvage */
@@ -293,7 +259,7 @@ static void bit_flip(struct node *node, size_t offset) {
     bytes[offset] ^= 1;
     file_write(path, bytes, len);
     file_write("damaged", bytes, len);
-    expect_refusal(node, "accept-loss");
+    expect_refused_start(node, "accept-loss");
     file_write("a/accept-loss", "", 0);
 }
 
@@ -343,7 +309,7 @@ TEST_CASE(salvage_counts_what_is_cut_off_and_undoes_no_intact_write) {
     expect_read(node, "/key", "new-value");
     assert_int_equal(node_logged(node, text("all but %zu ", end - start)), 1);
 
-    /* Without a header, the last byte that is not padding marks the end. */
+    /* Without a header, the last byte that is not zero marks the end. */
     put(node, "/key", "last-value");
     node_kill(node);
     MUST("rm a/*.corrupt && touch a/accept-loss");
@@ -362,7 +328,7 @@ TEST_CASE(salvage_survives_a_bad_disk_and_a_kill_at_any_step) {
     node_damage(node, "old-value");
     MUST("cp %s damaged && touch a/accept-loss && cp -R a before", path);
     node_fault(node, "no-space", true);
-    expect_refusal(node, "needs 1 MiB");
+    expect_refused_start(node, "needs 1 MiB");
     node_fault(node, "no-space", false);
 
     /* Deleting accept-loss is the last step. */
@@ -388,18 +354,21 @@ TEST_CASE(salvage_survives_a_bad_disk_and_a_kill_at_any_step) {
 
 /* ---- A faulty disk */
 
+/* The clock stands still, so no checkpoint syncs a log. */
 TEST_CASE(disk_error_ends_the_node_and_names_the_cure) {
-    const char *const cases[][3] = {{"failing-write", "PUT /key", "backup"},
-                                    {"over-quota", "PUT /key", "free space"},
-                                    {"failing-sync", "PUT /key", "backup"},
-                                    {"failing-read", "GET /key", "backup"}};
+    file_write("a.stopped-clock", "", 0);
     struct node *node = node_with_a_key("");
+    const char *const cases[][4] = {
+        {"failing-write", "PUT /key", "backup", path},
+        {"over-quota", "PUT /key", "free space", path},
+        {"failing-sync", "PUT /key", "backup", "a/estoraje.journal"},
+        {"failing-read", "GET /key", "backup", path}};
 
     for (size_t i = 0; i < COUNT(cases); i++) {
         node_fault(node, cases[i][0], true);
         http_expect(node, cases[i][1], "", "new-value", 0);
         expect_exit(node, 1, cases[i][2]);
-        MUST("tail -n 1 a.log | grep -q 'cannot .* %s'", path);
+        MUST("tail -n 1 a.log | grep -q 'cannot .* %s'", cases[i][3]);
         node_fault(node, cases[i][0], false);
         node_start(node);
         expect_read(node, "/key", "new-value");
@@ -413,7 +382,7 @@ TEST_CASE(failed_read_is_not_taken_for_a_torn_write) {
     put(node, "/key", "acknowledged");
     node_kill(node);
     node->prefix = "env UNREADABLE=acknowledged";
-    expect_refusal(node, "reboot");
+    expect_refused_start(node, "reboot");
     node->prefix = "";
     node_start(node);
     expect_read(node, "/key", "acknowledged");
@@ -462,14 +431,14 @@ static char *thin_disk_create(struct node *node, const char *mkfs) {
     if (!process_is_running(pid))
         test_skip("this kernel cannot mount an image of ext4 or XFS");
     node->flags = text("-dataPath /proc/%d/cwd/disk/a", (int)pid);
-    path = text("/proc/%d/cwd/disk/a/00.log", (int)pid);
+    path = text("/proc/%d/cwd/disk/a/00.data", (int)pid);
     return text("nsenter -t %d -m -w sh -c", (int)pid);
 }
 
 #define BLOCK_BYTES 4096
 
-/* Write a value whose record ends with a block, and that is too large to get
- * padding. Return that value. ext4 would scatter a smaller file, and become
+/* Write a value whose record ends with a block, and that is too large for the
+ * journal. Return that value. ext4 would scatter a smaller file, and become
  * read-only if it failed to write the block that lists the pieces.
  *
  * The next record then begins in a block that the pool does not have yet, and
@@ -511,7 +480,7 @@ static void expect_sound_logs_after_failed_syncs(const char *mkfs) {
         node_fault(node, "hanging-sync", false);
         MUST("%s 'rm pool/filler'", on_disk);
         if (round == LOSES_CACHE)
-            MUST("%s 'dd if=disk/a/00.log iflag=nocache count=0' 2>dd.log",
+            MUST("%s 'dd if=disk/a/00.data iflag=nocache count=0' 2>dd.log",
                  on_disk);
 
         /* Until the next mount, ext4 may refuse to read the failed page. If it
@@ -545,6 +514,68 @@ TEST_CASE(failed_sync_leaves_no_hole_on_xfs) {
     expect_sound_logs_after_failed_syncs("mkfs.xfs");
 }
 
+/* Give the pool back the unused pages of the journal, as storage does that
+ * detects zeros. A commit then fails while the pool is full. fallocate may
+ * punch one block beyond its range, so we spare each extent's last block. */
+#define THIN_OUT_JOURNAL                                                \
+    "'filefrag -e -b1 disk/a/estoraje.journal | tr .: \"  \" |"         \
+    " grep -E \"^ *[0-9]+ \" | while read -r _ _ _ start _ bytes _; do" \
+    " test $bytes = 4096 ||"                                            \
+    " fallocate -d -o $start -l $((bytes - 4096)) pool/image; done'"
+
+/* Small writes are durable only in the journal when the sync of a checkpoint
+ * fails, and in the second round when that of a commit does. */
+static void expect_no_loss_after_failed_small_syncs(const char *mkfs) {
+    enum { CHECKPOINT, COMMIT, ROUNDS };
+    struct node *node = node_new("a");
+    char *on_disk = thin_disk_create(node, mkfs);
+
+    test_needs("filefrag");
+    node_fault(node, "stopped-clock", true);
+    node_start(node);
+    for (int round = 0; round < ROUNDS; round++) {
+        char *value = repeated((char)('a' + round), 3000);
+
+        put_whole_blocks(node, 'r');
+        if (round == CHECKPOINT)
+            MUST("%s " FILL_POOL, on_disk);
+        put_into_log(node, 0, 20, value);
+        if (round == CHECKPOINT) {
+            MUST("printf %%20s >>time-passed");
+            expect_exit(node, 1, "00.data");
+        } else {
+            MUST("%s " THIN_OUT_JOURNAL, on_disk);
+            MUST("%s " FILL_POOL, on_disk);
+            http_expect(node, "PUT /other", "", repeated('v', 30000), 0);
+            expect_exit(node, 1, "estoraje.journal");
+        }
+        assert_int_equal(node_logged(node, "cannot sync"), 1);
+        MUST("%s 'rm pool/filler'", on_disk);
+
+        /* This start may need a reboot, but must not make things worse. */
+        node_spawn(node);
+        WAIT_UNTIL(is_ready(node) || !process_is_running(node->pid));
+        if (process_is_running(node->pid))
+            node_stop(node);
+        else
+            expect_exit(node, 1, "check the disk");
+        MUST("%s " REMOUNT, on_disk);
+        node_start(node);
+        for (int i = 0; i < 20; i++)
+            expect_read(node, key_in_log(0, i), value);
+    }
+}
+
+TEST_CASE(failed_checkpoint_or_commit_loses_nothing_on_ext4) {
+    test_needs("mkfs.ext4");
+    expect_no_loss_after_failed_small_syncs(MKFS_EXT4);
+}
+
+TEST_CASE(failed_checkpoint_or_commit_loses_nothing_on_xfs) {
+    test_needs("mkfs.xfs");
+    expect_no_loss_after_failed_small_syncs("mkfs.xfs");
+}
+
 /* Logs are restored while the pool is full, so they are intact only in the
  * cache. A node that served them would lose them at the next reboot. */
 TEST_CASE(copy_that_has_not_reached_the_disk_is_refused) {
@@ -556,13 +587,13 @@ TEST_CASE(copy_that_has_not_reached_the_disk_is_refused) {
     char *on_disk = thin_disk_create(node, MKFS_EXT4);
     MUST("%s 'mkdir disk/a'", on_disk);
     MUST("%s " FILL_POOL, on_disk);
-    MUST("%s 'cp a/*.log disk/a; sync -f disk; rm pool/filler' 2>sync.log",
+    MUST("%s 'cp a/*.data disk/a; sync -f disk; rm pool/filler' 2>sync.log",
          on_disk);
 
     /* Only the first start is told of the error. */
     for (int start = 0; start < 2; start++) {
         node_spawn(node);
-        expect_exit(node, 1, "00.log");
+        expect_exit(node, 1, "00.data");
     }
 }
 
@@ -574,20 +605,13 @@ TEST_CASE(file_system_that_cannot_sync_a_directory_is_refused) {
     expect_exit(node, 1, "this file system will not do");
 }
 
-/* By default, SIGXFSZ would end the process without a word. */
-/* The program starts in the checkout, but each test runs in its sandbox. */
-static char *checkout;
-
-__attribute__((constructor)) static void checkout_find(void) {
-    checkout = realpath(".", NULL);
-}
-
 /* On macOS, fsync() leaves the data in the disk's own cache. We build a server
  * that has F_FULLFSYNC. It creates a store, writes, compacts, recovers from a
  * crash, salvages a log, and then prepares to found a cluster. */
 TEST_CASE(each_sync_uses_f_fullfsync_where_that_is_defined) {
-    const char *const paths[] = {"/a\n", "/07.log", "/compacting", ".salvage",
-                                 "/generation"};
+    const char *const paths[] = {"/a\n",        "/07.data",
+                                 "/compacting", ".salvage",
+                                 "/generation", "/estoraje.journal"};
     struct node *node = node_new("a");
 
     MUST("${CC:-cc} -std=c11 -pthread -DF_FULLFSYNC=51 -o macos"
@@ -618,6 +642,7 @@ TEST_CASE(each_sync_uses_f_fullfsync_where_that_is_defined) {
         EXPECT(strstr(trace, paths[i]) != NULL, "%s is not synced", paths[i]);
 }
 
+/* By default, SIGXFSZ would end the process without a word. */
 TEST_CASE(file_size_limit_is_a_disk_error) {
     struct node *node = node_with_a_key("");
 
@@ -638,27 +663,6 @@ TEST_CASE(sync_second_acknowledges_first_and_syncs_later) {
     node_await_hang(node, "hanging-sync");
 }
 
-/* Only some logs sync at a time. These keys are in almost all logs, and each
- * log gets new writes before its sync has ended. */
-TEST_CASE(no_log_is_starved_while_others_keep_syncing) {
-    struct node *node = node_run_without_timeouts("");
-    FILE *writers[100];
-
-    node_fault(node, "slow-sync", true);
-    for (size_t i = 0; i < COUNT(writers); i++)
-        writers[i] = http_start(node, text("PUT /%zu", i), "", "1");
-
-    int64_t give_up_at = now_ms() + PATIENCE_MS;
-    for (size_t i = 0; i < COUNT(writers); i++) {
-        while (!http_has_input(writers[i], 1000)) {
-            EXPECT(now_ms() < give_up_at, "the log of key %zu starves", i);
-            for (size_t j = 0; j < COUNT(writers); j++)
-                fclose(http_start(node, text("PUT /%zu", j), "", "2"));
-        }
-        assert_int_equal(http_finish(writers[i]).status, 200);
-    }
-}
-
 /* ---- Other programs. Whatever they do to the logs, the node's descriptors go
  * on working, and writes would vanish only at the next start. */
 
@@ -668,8 +672,8 @@ TEST_CASE(deleted_directory_or_log_ends_the_node) {
     MUST("rm -r doomed");
     expect_exit(node, 1, "doomed");
     node_start(node);
-    MUST("rm doomed/07.log");
-    expect_exit(node, 1, "07.log");
+    MUST("rm doomed/07.data");
+    expect_exit(node, 1, "07.data");
 }
 
 /* Return a running node whose clock stands still. It looks at its logs only
@@ -716,10 +720,10 @@ DISK_TEST_CASE(rotated_or_edited_log_ends_the_node, ALSO_IN_SANDBOX) {
 }
 
 /* The headers of the old logs cover no record after a crash, and all records
- * after a stop. In the last rounds, the node has padding where they end. */
+ * after a stop. In the last rounds, the node has records of its own. */
 DISK_TEST_CASE(logs_that_are_copied_under_a_node_are_left_alone,
                ALSO_IN_SANDBOX) {
-    enum { CRASHED, STOPPED, STOPPED_OVER_PADDING, SOURCES };
+    enum { CRASHED, STOPPED, STOPPED_OVER_RECORDS, SOURCES };
     struct node *node = node_on_own_disk();
 
     for (int source = 0; source < SOURCES; source++) {
@@ -733,14 +737,14 @@ DISK_TEST_CASE(logs_that_are_copied_under_a_node_are_left_alone,
             MUST("rm -rf old && mkdir old && mv a/* old");
 
             node_start(node);
-            if (source == STOPPED_OVER_PADDING)
+            if (source == STOPPED_OVER_RECORDS)
                 http_expect_many(node, "PUT /key", "1", 300, 200);
             MUST("cp old/* a/");
             if (is_stopped_at_once)
                 kill(node->pid, SIGTERM);
             else
                 next_second();
-            expect_exit(node, 1, "a/00.log has been");
+            expect_exit(node, 1, "a/00.data has been");
             MUST("diff -r old a/");
 
             node_start(node);
@@ -750,9 +754,9 @@ DISK_TEST_CASE(logs_that_are_copied_under_a_node_are_left_alone,
 }
 
 /* No second passes here. The node first compacts the log, then trims it because
- * space gets short, and then pads it for the sync of its stop. */
+ * space gets short, and then shuts it as it stops. */
 DISK_TEST_CASE(housekeeping_spares_a_replaced_log, EVERYWHERE) {
-    enum { COMPACTS, TRIMS, PADS, ROUNDS };
+    enum { COMPACTS, TRIMS, STOPS, ROUNDS };
     struct node *node = node_new("a");
 
     disk_create(node, 160);
@@ -768,7 +772,7 @@ DISK_TEST_CASE(housekeeping_spares_a_replaced_log, EVERYWHERE) {
             http_status(node, "DELETE /key", NULL);
         if (round == TRIMS)
             http_status(node, "PUT /other", repeated('v', 16 * MIB));
-        if (round == PADS)
+        if (round == STOPS)
             kill(node->pid, SIGTERM);
         expect_exit(node, 1, path);
         MUST("tail -n 9 %s | grep -qx 1000 && rm a/*", path);
@@ -779,16 +783,16 @@ DISK_TEST_CASE(housekeeping_spares_a_replaced_log, EVERYWHERE) {
 DISK_TEST_CASE(harmless_changes_are_not_taken_for_a_replaced_log,
                ALSO_IN_SANDBOX) {
     const char *const changes[] = {
-        "cat *.log >/dev/null",
-        "touch *.log",
-        "touch -d 2001-01-01 *.log",
-        "mkdir links && ln *.log links",
-        "dd if=first-header of=00.log conv=notrunc 2>/dev/null",
-        "chmod 400 *.log",
-        "chown 1:1 *.log 2>/dev/null || true"}; /* Only root may do that. */
+        "cat *.data >/dev/null",
+        "touch *.data",
+        "touch -d 2001-01-01 *.data",
+        "mkdir links && ln *.data links",
+        "dd if=first-header of=00.data conv=notrunc 2>/dev/null",
+        "chmod 400 *.data",
+        "chown 1:1 *.data 2>/dev/null || true"}; /* Only root may do that. */
     struct node *node = node_on_own_disk();
 
-    MUST("cp a/00.log a/first-header");
+    MUST("cp a/00.data a/first-header");
     for (size_t i = 0; i < COUNT(changes); i++) {
         http_expect_many(node, "PUT /key", "1", 100, 200);
         pass_time(1);

@@ -8,13 +8,17 @@
  *     failing-sync, failing-write, failing-read   the call fails with EIO
  *     no-directory-sync                           fsync() fails with EINVAL
  *     no-directory-lock                           so does a directory's lock
+ *     failing-log-sync                            a log's sync fails with EIO
  *     hanging-sync, hanging-read                  the call waits while it is on
+ *     hanging-log-sync so does the sync of a log, but not that of the journal
  *     hanging-copy     so does the sync of a compaction's copy of over 100 MiB
  *     hanging-close    so does closing a deleted file of over 100 MiB
  *     hanging-lock     so does taking a lock on a directory
  *     slow-sync        a sync takes three seconds
  *     slow-disk        a sync takes as long as a disk of 20 MB/s needs for all
  *                      that the process has written, to whichever file
+ *     noted-syncs      a sync only gives the file $FAULTS.synced-INODE the size
+ *                      of the file that is synced; see node_cut_power()
  *     slow-read        the monotonic clock gains a second for each MiB that is
  *                      read, even if it is stopped
  *     short-read       a read returns at most ten bytes
@@ -46,8 +50,9 @@
  * which are separated by commas.
  *
  * A call that hangs creates the file $FAULTS.NAME.met. If $KILL_AT is N, the
- * node gets SIGKILL just before its Nth write, sync, rename or unlink. If
- * $UNREADABLE is set, the first read that finds this text fails with EIO.
+ * node gets SIGKILL just before its Nth write, sync, rename or unlink. Calls
+ * do not count while the fault uncounted-steps is on. If $UNREADABLE is set,
+ * the first read that finds this text fails with EIO.
  *
  * No read from offset 0 fails or hangs. A node reads the headers of its logs
  * every second, and would otherwise meet such a fault before a client does.
@@ -61,6 +66,7 @@
 #include <dlfcn.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <fnmatch.h>
 #include <limits.h>
 #include <netdb.h>
 #include <poll.h>
@@ -69,6 +75,7 @@
 #include <stdarg.h>
 #include <stdatomic.h>
 #include <stdbool.h>
+#include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -125,7 +132,9 @@ static void kill_if_due(void) {
     static _Atomic int calls;
     const char *kill_at = getenv("KILL_AT");
 
-    if (kill_at != NULL && ++calls == atoi(kill_at))
+    if (kill_at == NULL || is_on("uncounted-steps"))
+        return;
+    if (++calls == atoi(kill_at))
         raise(SIGKILL);
 }
 
@@ -237,6 +246,28 @@ static void trace_sync(int fd, const char *call) {
     fclose(trace);
 }
 
+static bool is_log(int fd) {
+    char path[PATH_MAX];
+
+    descriptor_path(fd, path);
+    return fnmatch("*/[0-9][0-9].data", path, 0) == 0;
+}
+
+/* Note how much of a file a power cut would leave from now on. */
+static int sync_note(int fd) {
+    char path[PATH_MAX];
+    struct stat info;
+
+    if (fstat(fd, &info) < 0)
+        return -1;
+    snprintf(path, sizeof path, "%s.synced-%ju", getenv("FAULTS"),
+             (uintmax_t)info.st_ino);
+    int note = open(path, O_WRONLY | O_CREAT, 0644);
+    int result = ftruncate(note, info.st_size);
+    close(note);
+    return result;
+}
+
 /* Sync a file or a directory. `call` names what the node has asked for. */
 static int descriptor_sync(int fd, const char *call) {
     kill_if_due();
@@ -254,7 +285,11 @@ static int descriptor_sync(int fd, const char *call) {
     if (is_on("slow-sync"))
         sleep(SLOW_SECONDS);
     hang_if("hanging-sync");
-    return is_on("failing-sync") ? failure(EIO) : REAL(fsync)(fd);
+    if (is_log(fd))
+        hang_if("hanging-log-sync");
+    if (is_on("failing-sync") || (is_on("failing-log-sync") && is_log(fd)))
+        return failure(EIO);
+    return is_on("noted-syncs") ? sync_note(fd) : REAL(fsync)(fd);
 }
 
 int fsync(int fd) {

@@ -16,8 +16,10 @@
 #include <fnmatch.h>
 #include <netinet/tcp.h>
 #include <poll.h>
+#include <sys/ioctl.h>
 #include <sys/param.h>
 #include <sys/socket.h>
+#include <sys/stat.h>
 #include <sys/statvfs.h>
 #include <sys/time.h>
 #include <sys/wait.h>
@@ -48,6 +50,7 @@ static struct sandbox {
 } sandbox;
 
 static char *faults_library;
+const char *checkout;
 
 /* ---- Helpers */
 
@@ -137,6 +140,11 @@ void file_write(const char *path, const void *data, size_t len) {
     EXPECT(file != NULL, "cannot write %s: %s", path, strerror(errno));
     assert_int_equal(fwrite(data, 1, len, file), len);
     assert_int_equal(fclose(file), 0);
+}
+
+/* A journal is mostly zeros, which a sparse copy need not write. */
+void directory_copy(const char *from, const char *to) {
+    MUST("rm -rf %s && cp -R --sparse=always %s/ %s", to, from, to);
 }
 
 static struct sockaddr_in loopback(int port) {
@@ -324,6 +332,24 @@ void node_restart(struct node *node) {
     node_start(node);
 }
 
+void expect_refused_start(struct node *node, const char *reason) {
+    directory_copy(node->name, "refused");
+    node_spawn(node);
+    expect_exit(node, 1, reason);
+    MUST("diff -r -x lock %s/ refused", node->name);
+}
+
+char *old_server(const char *commit) {
+    if (shell("git -C '%s' archive %s estoraje.c ring.c ring.h >old.tar"
+              " 2>git.log",
+              checkout, commit) != 0)
+        test_skip(text("git does not have the commit %s", commit));
+    MUST("mkdir %s && cd %s && tar -xf ../old.tar &&"
+         " ${CC:-cc} -std=c11 -pthread -w -o estoraje estoraje.c ring.c",
+         commit, commit);
+    return text("sh -c 'shift && exec %s/estoraje \"$@\"' sh", commit);
+}
+
 /* ---- Looking at a node */
 
 bool is_listening(const struct node *node) {
@@ -368,12 +394,12 @@ size_t node_statistic(const struct node *node, const char *file,
 }
 
 bool node_stores(const struct node *node, const char *part) {
-    return shell("grep -qsF '%s' %s/*.log", part, node->name) == 0;
+    return shell("grep -qsF '%s' %s/*.data", part, node->name) == 0;
 }
 
 char *node_log_with(const struct node *node, const char *part) {
     WAIT_UNTIL(node_stores(node, part));
-    return strtok(output("grep -lF '%s' %s/*.log", part, node->name), "\n");
+    return strtok(output("grep -lF '%s' %s/*.data", part, node->name), "\n");
 }
 
 /* ---- Faults */
@@ -420,7 +446,7 @@ static void disk_mount(const struct node *node, const char *unshare,
               arguments) != 0)
         test_skip(reason_to_skip);
     process_start("exec %s sh -ec 'mount %s disk; mkdir disk/data;"
-                  " ln -s /proc/$$/cwd/disk/data %s; exec sleep 600'",
+                  " ln -s /proc/$$/cwd/disk/data %s; exec sleep 1d'",
                   unshare, arguments, node->name);
     WAIT_UNTIL(access(node->name, F_OK) == 0);
 }
@@ -470,7 +496,7 @@ void disk_create(const struct node *node, size_t free_mib) {
         MUST("mkdir %s", node->name);
     else if (strcmp(sandbox.file_system, "tmpfs") == 0)
         disk_mount(node, "unshare -rm",
-                   text("-t tmpfs -o size=%zum none", free_mib),
+                   text("-t tmpfs -o size=%zum,nr_inodes=1000 none", free_mib),
                    "this system does not allow `unshare -rm mount`");
     else
         disk_create_in_image(node, free_mib);
@@ -479,12 +505,79 @@ void disk_create(const struct node *node, size_t free_mib) {
 void disk_leave(const struct node *node, size_t free_mib) {
     enum { LONGER_THAN_A_TICK_MS = 150 };
 
-    disk_occupy(node, "other.data", free_mib);
+    disk_occupy(node, "other.file", free_mib);
 
     /* The node may have measured the disk halfway through that change. Once
      * its next tick is due, it measures again before it answers a request. */
     sleep_ms(LONGER_THAN_A_TICK_MS);
     http_status(node, "GET /_health", NULL);
+}
+
+/* ext4 frees a little when it writes a file out, so we fill the disk twice. */
+void disk_use_up_bytes(const struct node *node) {
+    MUST("cd -P %s/.. && mkdir -p hog && for i in 1 2; do"
+         " cat /dev/zero >>hog/bytes 2>/dev/null; sync -f hog; done",
+         node->name);
+}
+
+void disk_use_up_inodes(const struct node *node) {
+    int count = 0;
+
+    MUST("mkdir -p %s/../hog", node->name);
+    while (mknod(text("%s/../hog/%d", node->name, count), S_IFREG, 0) == 0)
+        count++;
+    assert_int_equal(errno, ENOSPC);
+}
+
+/* This shuts ext4 or XFS down. With that flag, neither writes anything more. */
+#define IOC_SHUTDOWN _IOR('X', 125, uint32_t)
+#define NO_LOG_FLUSH 2
+
+/* The signal comes first, so that the node does not see its disk fail. We do
+ * not wait for the node's end, so the shutdown hits the syncs under way. */
+void disk_cut_power(struct node *node) {
+    const struct image_type *type = image_type_named(sandbox.file_system);
+    int fd = open(node->name, O_RDONLY | O_CLOEXEC);
+
+    assert_true(fd >= 0);
+    if (node->pid != 0)
+        kill(node->pid, SIGKILL);
+    assert_int_equal(ioctl(fd, IOC_SHUTDOWN, &(uint32_t){NO_LOG_FLUSH}), 0);
+    close(fd);
+    if (node->pid != 0)
+        node_kill(node);
+    MUST("nsenter -t $(readlink %s | cut -d / -f 3) -m -w sh -c"
+         " 'umount disk && mount -o %s %s.image disk'",
+         node->name, type->mount_options, node->name);
+}
+
+/* A log has no note if the node has ended before it came to that log. */
+void node_cut_power(struct node *node) {
+    if (node->pid != 0)
+        node_kill(node);
+    for (int partition = 0; partition < PARTITIONS; partition++) {
+        char *path = text("%s/%02d.data", node->name, partition);
+        struct stat log, note;
+
+        assert_int_equal(stat(path, &log), 0);
+        char *name = text("%s.synced-%ju", node->name, (uintmax_t)log.st_ino);
+        if (stat(name, &note) == 0 && note.st_size < log.st_size)
+            assert_int_equal(truncate(path, note.st_size), 0);
+    }
+    MUST("rm -f %s.synced-*", node->name);
+}
+
+bool node_start_until_step(struct node *node, int step) {
+    const char *prefix = node->prefix;
+
+    node->prefix = text("env KILL_AT=%d %s", step, prefix);
+    node_spawn(node);
+    node->prefix = prefix;
+    WAIT_UNTIL(!process_is_running(node->pid) ||
+               http_status(node, "GET /_health", NULL) == 200);
+    bool is_killed = !process_is_running(node->pid);
+    node_kill(node);
+    return is_killed;
 }
 
 void node_fault(const struct node *node, const char *fault, bool is_on) {
@@ -846,6 +939,10 @@ void test_skip(const char *reason) {
     skip();
 }
 
+void test_extend(void) {
+    alarm(TEST_SECONDS_MAX);
+}
+
 void test_needs(const char *program) {
     if (shell("command -v %s >/dev/null", program) != 0)
         test_skip(text("%s is not installed", program));
@@ -911,6 +1008,7 @@ int main(void) {
     }
     environment_clean();
     setenv("ESTORAJE", absolute, true);
+    checkout = realpath(".", NULL);
     faults_library = realpath("build/faults.so", NULL);
 
     /* A sanitizer must not exit with a code that the server uses. */

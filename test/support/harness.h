@@ -42,6 +42,9 @@
 #define COUNT(array) (sizeof(array) / sizeof((array)[0]))
 #define MIB          ((size_t)1 << 20)
 
+/* A node creates its journal only if about 160 MiB are free. */
+#define JOURNAL_MIB 32
+
 /* How long anything may take. It is generous, because machines are busy. */
 #define PATIENCE_MS 45000
 
@@ -74,6 +77,9 @@ void test_register(const char *name, void (*function)(void),
 
 /* End the current test as skipped, and say why. */
 void test_skip(const char *reason);
+
+/* Start the time limit of the current test over, as for one more round. */
+void test_extend(void);
 
 /* Skip the current test unless a program is installed. */
 void test_needs(const char *program);
@@ -118,6 +124,12 @@ int occurrences(const char *whole, const char *part);
  * result can be freed. `len` receives the length, unless it is NULL. */
 char *file_read(const char *path, size_t *len);
 void file_write(const char *path, const void *data, size_t len);
+
+/* Replace the directory `to` by a copy of `from`. */
+void directory_copy(const char *from, const char *to);
+
+/* The absolute path of the checkout, in which the test program has started. */
+extern const char *checkout;
 
 /* Return a TCP port that is unused, and that no other test program will choose
  * before this one ends. */
@@ -187,6 +199,18 @@ void node_kill(struct node *node);
 /* Call node_kill() and then node_start(). */
 void node_restart(struct node *node);
 
+/* Start a node, which must exit with 1 and with `reason` in its last line, and
+ * must leave its directory as it is. */
+void expect_refused_start(struct node *node, const char *reason);
+
+/* The last commit of version 5.10, and the first whose directories we open. */
+#define VERSION_5_10 "cfdb9a2"
+#define VERSION_5_0  "dd4ddf1"
+
+/* Build the server of an earlier commit, and return a `prefix` with which a
+ * node runs that server. Skip the test if git does not have the commit. */
+char *old_server(const char *commit);
+
 /* ---- Looking at a node */
 
 bool is_listening(const struct node *node);
@@ -224,9 +248,26 @@ void disk_create(const struct node *node, size_t free_mib);
 /* Return the free space of that disk, once all that it holds is synced. */
 size_t disk_free_bytes(const struct node *node);
 
-/* Let another program's file, NAME/other.data, grow or shrink until so much of
+/* Let another program's file, NAME/other.file, grow or shrink until so much of
  * that disk is free. If the node is running, wait until it has noticed. */
 void disk_leave(const struct node *node, size_t free_mib);
+
+/* Let other files take all free bytes of that disk, or all free inodes. They
+ * are in NAME/../hog, so that they do not change the node's directory. */
+void disk_use_up_bytes(const struct node *node);
+void disk_use_up_inodes(const struct node *node);
+
+/* Kill a node if it runs, drop all that has not reached the device of its ext4
+ * or XFS disk, and mount that disk again. */
+void disk_cut_power(struct node *node);
+
+/* Imitate that on any disk: kill a node if it runs, and cut each log back to
+ * what has been synced. The fault noted-syncs must be on from the start. */
+void node_cut_power(struct node *node);
+
+/* Start a node that is killed before its write, sync, rename or unlink with
+ * this number. Return false if it answers first; it is killed then too. */
+bool node_start_until_step(struct node *node, int step);
 
 /* Switch one of the faults that faults.c lists on or off, at any time. */
 void node_fault(const struct node *node, const char *fault, bool is_on);
