@@ -363,13 +363,13 @@ TEST_CASE(node_replays_a_fixed_journal) {
          " >a/03.data && truncate -s 32M a/estoraje.journal");
     journal_put(0, "estoraje 6 journal 5be07755 000000003bfd 000000003bfe "
                    "134f3471\n");
-    journal_put(7679, "a6bc406a 000000fd 0000000000003bfd-000000005be07755 "
+    journal_put(7679, "c66128eb 0000015f 0000000000003bfd-000000005be07755 "
                       "00000000 commit \n"
-                      "03 000002 000000000039 000099\n" VALUE TOMBSTONE "\n");
-    journal_put(1, "baaa8c92 00000111 0000000000003bfe-000000005be07755 "
+                      "03 000002 000000000039 000099\n" VALUE TOMBSTONE
+                      "03 000001 000000000039 000044\n" TOMBSTONE "\n");
+    journal_put(1, "32ed9c13 000000af 0000000000003bfe-000000005be07755 "
                    "00000000 commit \n"
-                   "03 000002 0000000000d2 00004b\n" EXPIRING
-                   "03 000001 000000000039 000044\n" TOMBSTONE "\n");
+                   "03 000002 0000000000d2 00004b\n" EXPIRING "\n");
     node_spawn(a);
     WAIT_UNTIL(is_listening(a));
     assert_string_equal(output("sed 1d a/03.data"), VALUE TOMBSTONE EXPIRING);

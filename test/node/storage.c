@@ -524,9 +524,10 @@ TEST_CASE(failed_sync_leaves_no_hole_on_xfs) {
     " fallocate -d -o $start -l $((bytes - 4096)) pool/image; done'"
 
 /* Small writes are durable only in the journal when the sync of a checkpoint
- * fails, and in the second round when that of a commit does. */
+ * fails, and in the last round when that of a commit does. In the first round,
+ * the machine reboots at once, and so loses the records in its cache. */
 static void expect_no_loss_after_failed_small_syncs(const char *mkfs) {
-    enum { CHECKPOINT, COMMIT, ROUNDS };
+    enum { REBOOT, CHECKPOINT, COMMIT, ROUNDS };
     struct node *node = node_new("a");
     char *on_disk = thin_disk_create(node, mkfs);
 
@@ -537,10 +538,10 @@ static void expect_no_loss_after_failed_small_syncs(const char *mkfs) {
         char *value = repeated((char)('a' + round), 3000);
 
         put_whole_blocks(node, 'r');
-        if (round == CHECKPOINT)
+        if (round != COMMIT)
             MUST("%s " FILL_POOL, on_disk);
         put_into_log(node, 0, 20, value);
-        if (round == CHECKPOINT) {
+        if (round != COMMIT) {
             MUST("printf %%20s >>time-passed");
             expect_exit(node, 1, "00.data");
         } else {
@@ -551,6 +552,8 @@ static void expect_no_loss_after_failed_small_syncs(const char *mkfs) {
         }
         assert_int_equal(node_logged(node, "cannot sync"), 1);
         MUST("%s 'rm pool/filler'", on_disk);
+        if (round == REBOOT)
+            MUST("%s " REMOUNT, on_disk);
 
         /* This start may need a reboot, but must not make things worse. */
         node_spawn(node);

@@ -1,0 +1,87 @@
+/*
+ * journal.c - The journals of members. node/journal.c tests a single one.
+ */
+#include "../support/cluster.h"
+
+static const struct batch keys = {"/key/", 100, 100};
+
+/* Start a cluster whose nodes have `keys` only in their journals, and cut the
+ * power of the named nodes. */
+static void cluster_start_and_cut_power(const char *names) {
+    cluster_create();
+    for (const char *name = names; *name != '\0'; name++)
+        node_fault(node_named(*name), "noted-syncs", true);
+    cluster_add("abc");
+    for (const char *name = names; *name != '\0'; name++)
+        node_fault(node_named(*name), "hanging-log-sync", true);
+    batch_put(a, keys);
+    cluster_kill(names);
+    for (const char *name = names; *name != '\0'; name++) {
+        node_cut_power(node_named(*name));
+        node_fault(node_named(*name), "hanging-log-sync", false);
+        assert_false(node_stores(node_named(*name), keys.prefix + 1));
+    }
+}
+
+TEST_CASE(any_two_nodes_have_all_writes_after_all_have_lost_power) {
+    cluster_start_and_cut_power("abc");
+    cluster_spawn("bc");
+    WAIT_UNTIL(is_ready(b));
+    batch_expect(b, keys);
+}
+
+/* The member has no vote meanwhile, so it must report its loss to etcd. */
+static void expect_refill_after(const char *damage) {
+    cluster_start_and_cut_power("c");
+    load_start("ab", MOVING);
+    MUST("journal=c/estoraje.journal && %s", damage);
+    cluster_add("c");
+    assert_int_equal(node_logged(c, "c/estoraje.journal is"), 1);
+    assert_true(node_metric(c, "corrupt_logs") == PARTITIONS);
+    batch_await(c, keys);
+    load_finish();
+
+    /* The new logs get a new journal. */
+    node_restart(c);
+    assert_int_equal(node_logged(c, "estoraje.journal"), 0);
+}
+
+TEST_CASE(member_without_its_journal_is_refilled) {
+    expect_refill_after("rm $journal");
+}
+
+TEST_CASE(member_with_a_damaged_commit_is_refilled) {
+    expect_refill_after("sed -i 's,key/00001,key/0000X,' $journal");
+}
+
+TEST_CASE(member_with_the_journal_of_another_is_refilled) {
+    expect_refill_after("cp a/estoraje.journal $journal");
+}
+
+TEST_CASE(member_needs_no_journal_after_a_clean_stop) {
+    cluster_start("abc");
+    batch_put(a, keys);
+    char *view = file_read("a/view", NULL);
+    node_stop(c);
+    MUST("rm c/estoraje.journal");
+    cluster_add("c");
+    assert_true(node_metric(c, "corrupt_logs") == 0);
+    assert_string_equal(file_read("c/view", NULL), view);
+}
+
+/* A program such as `jdupes -L` would turn equal files into links to one. That
+ * does harm to those which a node changes in place. */
+static void expect_different_files(void) {
+    MUST("sha1sum [abc]/*.data [abc]/*.journal [abc]/generation >sums");
+    assert_string_equal(output("sort sums | uniq -Dw 40"), "");
+}
+
+TEST_CASE(no_two_logs_journals_or_generations_of_a_cluster_are_equal) {
+    cluster_start("abc");
+    expect_different_files();
+    batch_put(a, keys);
+    node_stop(a);
+    node_stop(b);
+    node_stop(c);
+    expect_different_files();
+}

@@ -1,0 +1,524 @@
+/*
+ * journal.c - Commits, checkpoints and replays, and journals that are lost.
+ *
+ * node_cut_power() imitates a power cut, by cutting each log back to what the
+ * node has synced. The node's clock stands still, so a checkpoint begins only
+ * when a test lets time pass, or fills half of the ring. power.c has real power
+ * cuts, and storage.c has syncs that really fail.
+ */
+#include "../support/harness.h"
+
+#include <sys/stat.h>
+
+#define JOURNAL "a/estoraje.journal"
+
+/* A commit with such a value takes eight pages, and so many of those just
+ * exceed the ring. */
+#define FILLER_BYTES 30000
+#define LAP_VALUES   960
+
+/* Return node a, which is not running yet. */
+static struct node *node_prepare(void) {
+    struct node *node = node_new("a");
+
+    node_fault(node, "stopped-clock", true);
+    node_fault(node, "noted-syncs", true);
+    return node;
+}
+
+static struct node *node_with_journal(void) {
+    struct node *node = node_prepare();
+
+    node_start(node);
+    return node;
+}
+
+/* Write the keys /0, /1 and so on, each with a commit of its own. A value has
+ * its key's number, and the filler. */
+static void keys_put(const struct node *node, int count, const char *filler) {
+    for (int i = 0; i < count; i++)
+        put(node, text("/%d", i), text("value-%d-%s", i, filler));
+}
+
+static void keys_expect(const struct node *node, int count,
+                        const char *filler) {
+    for (int i = 0; i < count; i++)
+        expect_read(node, text("/%d", i), text("value-%d-%s", i, filler));
+}
+
+/* Cut the power, and check those keys after a start. */
+static void keys_expect_after_cut(struct node *node, int count,
+                                  const char *filler) {
+    node_cut_power(node);
+    node_start(node);
+    keys_expect(node, count, filler);
+}
+
+static size_t file_size(const char *path) {
+    struct stat info;
+
+    assert_int_equal(stat(path, &info), 0);
+    return (size_t)info.st_size;
+}
+
+/* Return how often the node has synced such files, under traced-syncs. */
+static int sync_count(const char *suffix) {
+    return occurrences(file_read("a.trace", NULL), text("%s\n", suffix));
+}
+
+/* This is pass_time() for a node that is about to exit. */
+static void clock_jump(int seconds) {
+    MUST("printf %%%ds >>time-passed", seconds);
+}
+
+/* ---- Commits and checkpoints */
+
+TEST_CASE(small_writes_and_deletes_come_back_from_the_journal) {
+    struct node *node = node_with_journal();
+
+    put(node, "/deleted", "1");
+    node_restart(node);
+    put(node, "/deleted", NULL);
+    keys_put(node, 100, "small");
+    char *tag = response_header(http(node, "GET /0", "", NULL), "ETag");
+
+    node_cut_power(node);
+    assert_false(node_stores(node, "small"));
+    node_start(node);
+    keys_expect(node, 100, "small");
+    expect_read(node, "/deleted", NULL);
+    assert_string_equal(response_header(http(node, "GET /0", "", NULL), "ETag"),
+                        tag);
+}
+
+TEST_CASE(small_writes_sync_the_journal_and_a_large_one_its_log) {
+    struct node *node = node_with_journal();
+
+    node_fault(node, "traced-syncs", true);
+    http_expect_many(node, "PUT /", repeated('v', 1000), 1000, 200);
+    int commit_count = sync_count(".journal");
+    assert_in_range(commit_count, 1, 1000);
+    assert_int_equal(sync_count(".data"), 0);
+
+    put(node, "/large", repeated('v', 40000));
+    assert_int_equal(sync_count(".journal"), commit_count);
+    assert_int_equal(sync_count(".data"), 1);
+}
+
+TEST_CASE(no_write_is_acknowledged_before_its_commit_is_synced) {
+    struct node *node = node_with_journal();
+
+    node_fault(node, "hanging-sync", true);
+    FILE *writer = http_start(node, "PUT /key", "", "1");
+    node_await_hang(node, "hanging-sync");
+    assert_false(http_has_input(writer, 500));
+    node_fault(node, "hanging-sync", false);
+    assert_int_equal(http_finish(writer).status, 200);
+}
+
+/* The checkpoint never ends, so the first lap must not be overwritten. */
+TEST_CASE(commits_go_on_beside_a_hanging_checkpoint_until_the_ring_is_full) {
+    struct node *node = node_with_journal();
+    char *filler = repeated('v', FILLER_BYTES);
+
+    node_fault(node, "hanging-log-sync", true);
+    keys_put(node, LAP_VALUES - 1, filler);
+    node_await_hang(node, "hanging-log-sync");
+    FILE *writer = http_start(node, "PUT /more", "", filler);
+    assert_false(http_has_input(writer, 500));
+
+    node_cut_power(node);
+    node_fault(node, "hanging-log-sync", false);
+    node_start(node);
+    keys_expect(node, LAP_VALUES - 1, filler);
+}
+
+TEST_CASE(write_that_finds_the_ring_full_waits_for_its_log) {
+    struct node *node = node_with_journal();
+    char *filler = repeated('v', FILLER_BYTES);
+
+    node_fault(node, "hanging-log-sync", true);
+    keys_put(node, LAP_VALUES - 1, filler);
+    FILE *writer = http_start(node, "PUT /more", "", text("last%s", filler));
+    WAIT_UNTIL(node_stores(node, "last"));
+    node_fault(node, "hanging-log-sync", false);
+    assert_int_equal(http_finish(writer).status, 200);
+
+    keys_expect_after_cut(node, LAP_VALUES - 1, filler);
+    expect_read(node, "/more", text("last%s", filler));
+}
+
+/* A commit of the small record would leave a hole before it in the log. */
+TEST_CASE(small_record_behind_an_unsynced_large_one_waits) {
+    struct node *node = node_prepare();
+    char *large = repeated('v', 100000), *key = key_in_log(7, 1);
+
+    node_start(node);
+    node_fault(node, "hanging-log-sync", true);
+    http_start(node, text("PUT %s", key_in_log(7, 0)), "", large);
+    node_await_hang(node, "hanging-log-sync");
+    FILE *writer = http_start(node, text("PUT %s", key), "", "small");
+    WAIT_UNTIL(node_stores(node, "small"));
+    put(node, key_in_log(8, 0), "elsewhere");
+    assert_false(http_has_input(writer, 500));
+
+    node_fault(node, "hanging-log-sync", false);
+    assert_int_equal(http_finish(writer).status, 200);
+    node_cut_power(node);
+    node_start(node);
+    expect_read(node, key_in_log(7, 0), large);
+    expect_read(node, key, "small");
+}
+
+/* The commits have many sizes, so some run on beyond the end of the ring. The
+ * quiet log has only the first record, and must not hold the ring up. */
+TEST_CASE(ring_is_reused_for_many_laps_and_never_grows) {
+    struct node *node = node_with_journal();
+    char *filler = repeated('v', FILLER_BYTES), *key = key_in_log(1, 0);
+
+    put(node, key_in_log(0, 0), "quiet");
+    for (int i = 0; i < 5 * LAP_VALUES; i++)
+        put(node, key, filler + i);
+    http_expect_many(node, "PUT /many", filler, LAP_VALUES, 200);
+
+    /* Only the journal can take these writes. */
+    pass_time(30);
+    node_fault(node, "hanging-log-sync", true);
+    keys_put(node, 100, "last");
+    assert_in_range(file_size(JOURNAL), 1, JOURNAL_MIB * MIB);
+    node_kill(node);
+    node_fault(node, "hanging-log-sync", false);
+    keys_expect_after_cut(node, 100, "last");
+    expect_read(node, key_in_log(0, 0), "quiet");
+    expect_read(node, key, filler + 5 * LAP_VALUES - 1);
+    http_expect_many(node, "GET /many", NULL, LAP_VALUES, 200);
+}
+
+/* Return the times at which the node has last written to its files. */
+static char *modification_times(void) {
+    return output("stat -c %%y a a/*");
+}
+
+TEST_CASE(idle_node_writes_and_syncs_nothing) {
+    struct node *node = node_with_journal();
+
+    keys_put(node, 100, "");
+    pass_time(60);
+    char *times = modification_times();
+    node_fault(node, "traced-syncs", true);
+    pass_time(120);
+    assert_int_equal(sync_count(""), 0);
+    assert_string_equal(modification_times(), times);
+}
+
+TEST_CASE(failed_sync_of_a_commit_or_a_checkpoint_ends_the_node) {
+    struct node *node = node_with_journal();
+
+    keys_put(node, 100, "first");
+    node_fault(node, "failing-sync", true);
+    http_expect(node, "PUT /key", "", "1", 0);
+    expect_exit(node, 1, "cannot sync " JOURNAL);
+    node_fault(node, "failing-sync", false);
+    keys_expect_after_cut(node, 100, "first");
+
+    node_fault(node, "failing-log-sync", true);
+    keys_put(node, 100, "second");
+    clock_jump(20);
+    expect_exit(node, 1, ".data: ");
+    node_fault(node, "failing-log-sync", false);
+    keys_expect_after_cut(node, 100, "second");
+}
+
+/* ---- Replays */
+
+/* The journal keeps its old commits, as nothing overwrites them here. */
+TEST_CASE(value_does_not_come_back_after_its_tombstone_is_dropped) {
+    struct node *node = node_with_journal();
+    char *key = key_in_log(7, 0), *other = key_in_log(7, 1);
+
+    put(node, key, "forgotten");
+    put(node, key, NULL);
+    WITHIN_MINUTES(15, node_metric(node, "keys") == 0);
+    put(node, other, repeated('v', 2 * MIB));
+    put(node, other, "kept");
+    WAIT_UNTIL(!node_stores(node, key + strlen("/")));
+    MUST("grep -q forgotten " JOURNAL);
+
+    node_cut_power(node);
+    node_start(node);
+    expect_read(node, "/?list", text("%s\n", other + strlen("/")));
+    assert_false(node_stores(node, "forgotten"));
+}
+
+/* The logs of a new store have the same serials as those of the old one. */
+TEST_CASE(nothing_comes_back_from_the_commits_of_an_earlier_process) {
+    struct node *node = node_with_journal();
+
+    keys_put(node, 100, "old");
+    node_kill(node);
+    MUST("rm a/*.data a/id");
+    node_start(node);
+    put(node, "/key", "1");
+    MUST("grep -q value-99-old " JOURNAL);
+
+    node_cut_power(node);
+    node_start(node);
+    expect_read(node, "/?list", "key\n");
+}
+
+/* The power fails again at each step, and each start goes on from the same
+ * first cut. The steps end when the node serves. */
+TEST_CASE(replay_survives_a_power_cut_at_any_step) {
+    struct node *node = node_with_journal();
+    bool is_killed = true;
+
+    keys_put(node, 10, "");
+    node_cut_power(node);
+    directory_copy("a", "crashed");
+    for (int step = 1; is_killed; step++) {
+        test_extend();
+        directory_copy("crashed", "a");
+        is_killed = node_start_until_step(node, step);
+        keys_expect_after_cut(node, 10, "");
+        node_cut_power(node);
+    }
+}
+
+TEST_CASE(stop_survives_a_power_cut_at_any_step) {
+    struct node *node = node_prepare();
+    int code = -1;
+
+    for (int step = 1; code != 0; step++) {
+        test_extend();
+        node_fault(node, "uncounted-steps", true);
+        node->prefix = text("env KILL_AT=%d", step);
+        node_start(node);
+        if (step > 1)
+            keys_expect(node, 10, text("%d", step - 1));
+        keys_put(node, 10, text("%d", step));
+
+        node_fault(node, "uncounted-steps", false);
+        kill(node->pid, SIGTERM);
+        code = process_wait(node->pid);
+        assert_true(code == 0 || code == 128 + SIGKILL);
+        node->pid = 0;
+        node_cut_power(node);
+    }
+}
+
+/* Change one bit, where a text first occurs in the journal. */
+static void journal_flip_bit(const char *part) {
+    size_t len;
+    char *bytes = file_read(JOURNAL, &len);
+    char *found = memmem(bytes, len, part, strlen(part));
+
+    assert_non_null(found);
+    found[strlen(part) - 1] ^= 1;
+    file_write(JOURNAL, bytes, len);
+    free(bytes);
+}
+
+TEST_CASE(torn_last_commit_is_left_out_and_logged) {
+    struct node *node = node_with_journal();
+
+    keys_put(node, 10, "");
+    put(node, "/0", "torn");
+    node_cut_power(node);
+    journal_flip_bit("torn");
+    node_start(node);
+    assert_int_equal(node_logged(node, JOURNAL " has an unfinished write"), 1);
+    keys_expect(node, 10, "");
+    node_restart(node);
+    assert_int_equal(node_logged(node, "unfinished write"), 0);
+}
+
+/* ---- A journal that is lost. Each of these keys has a log of its own. */
+
+#define LOST_KEYS 5
+
+static const struct damage {
+    const char *command, *flipped_text;
+    int intact_keys; /* The commits of so many keys can still be read. */
+} damages[] = {
+    {.command = "rm $journal"},
+    {.command = ": >$journal"},
+    {.command = "truncate -s 12k $journal", .intact_keys = 2},
+    {.command = "truncate -s 0 $journal && truncate -s 32M $journal"},
+    {.command = "cp b/estoraje.journal $journal"},
+    {.command = "cp earlier.journal $journal"},
+    {.flipped_text = "estoraje 6 journal", .intact_keys = LOST_KEYS},
+    {.flipped_text = "precious", .intact_keys = LOST_KEYS - 1}};
+
+static void journal_damage(struct damage damage) {
+    if (damage.command != NULL)
+        MUST("journal=" JOURNAL " && %s", damage.command);
+    else
+        journal_flip_bit(damage.flipped_text);
+}
+
+/* Return a running node that has committed those keys, and has synced the key
+ * /synced. The journal's header covers the commits, but no checkpoint does. */
+static struct node *node_that_needs_its_journal(void) {
+    struct node *node = node_with_journal(), *other = node_new("b");
+
+    node_start(other);
+    put(other, "/stranger", "1");
+    node_kill(other);
+    put(node, "/synced", "1");
+    node_stop(node);
+    MUST("cp " JOURNAL " earlier.journal");
+
+    node_start(node);
+    for (int i = 0; i < LOST_KEYS; i++)
+        put(node, key_in_log(i, 0), "precious");
+    pass_time(2);
+    return node;
+}
+
+TEST_CASE(lost_journal_is_refused_after_a_crash_until_the_loss_is_accepted) {
+    struct node *node = node_that_needs_its_journal();
+
+    node_cut_power(node);
+    directory_copy("a", "crashed");
+    for (size_t i = 0; i < COUNT(damages); i++) {
+        directory_copy("crashed", "a");
+        journal_damage(damages[i]);
+        expect_refused_start(node, "accept-loss");
+        assert_int_equal(node_logged(node, JOURNAL), 1);
+
+        MUST("touch a/accept-loss");
+        node_start(node);
+        node_restart(node);
+        expect_read(node, "/synced", "1");
+        assert_int_equal(node_metric(node, "keys"), 1 + damages[i].intact_keys);
+        node_kill(node);
+    }
+}
+
+/* The logs have lost nothing here, but the node cannot know that. */
+TEST_CASE(accepting_the_loss_of_a_journal_keeps_all_that_the_logs_have) {
+    struct node *node = node_with_journal();
+
+    keys_put(node, 100, "");
+    node_kill(node);
+    MUST("rm " JOURNAL);
+    expect_refused_start(node, "accept-loss");
+    MUST("touch a/accept-loss");
+    node_start(node);
+    keys_expect(node, 100, "");
+}
+
+TEST_CASE(lost_journal_does_not_matter_after_a_clean_stop) {
+    struct node *node = node_that_needs_its_journal();
+
+    node_stop(node);
+    node_cut_power(node);
+    directory_copy("a", "stopped");
+    for (size_t i = 0; i < COUNT(damages); i++) {
+        directory_copy("stopped", "a");
+        journal_damage(damages[i]);
+        node_start(node);
+        assert_int_equal(node_logged(node, JOURNAL), 0);
+        assert_int_equal(node_metric(node, "keys"), 1 + LOST_KEYS);
+        keys_put(node, 10, "");
+        keys_expect_after_cut(node, 10, "");
+        node_cut_power(node);
+    }
+}
+
+TEST_CASE(copies_of_the_logs_of_a_running_node_open_alone) {
+    struct node *node = node_with_journal(), *copy = node_new("b");
+
+    keys_put(node, 100, "");
+    MUST("mkdir b && cp a/*.data b");
+    node_start(copy);
+    keys_expect(copy, 100, "");
+}
+
+/* ---- A disk without room */
+
+static bool has_journal(void) {
+    return access(JOURNAL, F_OK) == 0;
+}
+
+DISK_TEST_CASE(node_works_without_room_for_a_journal_and_creates_it_later,
+               EVERYWHERE) {
+    struct node *node = node_prepare();
+
+    disk_create(node, 300);
+    disk_leave(node, 100);
+    node_start(node);
+    keys_put(node, 100, "");
+    disk_leave(node, 20);
+    keys_expect_after_cut(node, 100, "");
+    put(node, "/99", NULL);
+    expect_read(node, "/99", NULL);
+    pass_time(2);
+    assert_false(has_journal());
+
+    disk_leave(node, 250);
+    WITHIN_MINUTES(1, has_journal());
+    node_fault(node, "hanging-log-sync", true);
+    put(node, "/key", "committed");
+    node_kill(node);
+    node_fault(node, "hanging-log-sync", false);
+    keys_expect_after_cut(node, 99, "");
+    expect_read(node, "/key", "committed");
+}
+
+DISK_TEST_CASE(node_without_free_inodes_serves_and_compacts_later,
+               "tmpfs ext4") {
+    struct node *node = node_prepare();
+
+    disk_create(node, 300);
+    node_start(node);
+    disk_use_up_inodes(node);
+    put(node, "/key", repeated('v', 4 * MIB));
+    put(node, "/key", "1");
+    pass_time(30);
+    assert_int_equal(node_logged(node, "no free inode"), 1);
+    node_restart(node);
+    put(node, "/key", "2");
+    assert_true(node_metric(node, "log_bytes") > 4 * MIB);
+
+    MUST("rm a/../hog/0");
+    WITHIN_MINUTES(1, node_metric(node, "log_bytes") < MIB);
+    expect_read(node, "/key", "2");
+}
+
+/* ---- Other programs. The writes after a change are acknowledged too. */
+
+DISK_TEST_CASE(deleted_or_replaced_journal_ends_the_node_without_a_loss,
+               ALSO_IN_SANDBOX) {
+    const char *const changes[] = {
+        "rm $journal", "mv $journal a/moved", ": >$journal",
+        "cp $journal a/new && mv a/new $journal", "cp a/moved $journal"};
+    struct node *node = node_prepare();
+
+    disk_create(node, 400);
+    node_start(node);
+    for (size_t i = 0; i < COUNT(changes); i++) {
+        keys_put(node, 20, text("%zu", i));
+        MUST("journal=" JOURNAL " && %s", changes[i]);
+        put(node, "/after", changes[i]);
+        clock_jump(1);
+        expect_exit(node, 1, JOURNAL " has been");
+        keys_expect_after_cut(node, 20, text("%zu", i));
+        expect_read(node, "/after", changes[i]);
+    }
+}
+
+TEST_CASE(renamed_directory_ends_the_node_without_a_loss) {
+    const char *const successors[] = {"true", "mkdir a", "touch a",
+                                      "cp -R moved a"};
+    struct node *node = node_with_journal();
+
+    for (size_t i = 0; i < COUNT(successors); i++) {
+        MUST("mv a moved && %s", successors[i]);
+        keys_put(node, 20, text("%zu", i));
+        clock_jump(1);
+        expect_exit(node, 1, "a/ has been");
+        MUST("rm -rf a && mv moved a");
+        keys_expect_after_cut(node, 20, text("%zu", i));
+    }
+}
