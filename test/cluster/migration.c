@@ -1,0 +1,41 @@
+/*
+ * migration.c - The upgrade of a cluster from version 5.10.
+ */
+#include "../support/cluster.h"
+
+/* Each node is replaced while clients use the other two. One of them crashes
+ * instead of stopping. No node may lose a log, which would change the view. */
+TEST_CASE(cluster_is_upgraded_one_node_at_a_time_without_an_error) {
+    const struct batch old_keys = {"/old/", 100, 100};
+    const char *const others[] = {"bc", "ac", "ab"};
+    char *old_prefix = old_server(VERSION_5_10);
+
+    cluster_create();
+    a->prefix = b->prefix = c->prefix = old_prefix;
+    cluster_add("abc");
+    batch_put(a, old_keys);
+    char *view = file_read("a/view", NULL);
+
+    for (size_t i = 0; i < COUNT(others); i++) {
+        struct node *node = node_named("abc"[i]);
+
+        load_start(others[i], SEAMLESS);
+        if (node == b)
+            node_kill(node);
+        else
+            node_stop(node);
+        load_progress();
+        MUST("test -e %s/00.log", node->name);
+        node->prefix = "";
+        cluster_add(node->name);
+        MUST("test ! -e %s/00.log", node->name);
+        load_finish();
+        batch_expect(node, old_keys);
+    }
+    assert_string_equal(file_read("a/view", NULL), view);
+
+    /* A node that is started with the old program by mistake does no harm. */
+    node_stop(c);
+    c->prefix = old_prefix;
+    expect_refused_start(c, "c/id");
+}
