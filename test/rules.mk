@@ -61,7 +61,7 @@ test-threads: platform
 test-file-systems: platform
 	@for name in $(FILE_SYSTEMS); do echo "On $$name:"; \
 	    FILE_SYSTEM=$$name $(MAKE) -s -j2 test-space test-cluster_space \
-	    test-process test-storage || exit 1; done
+	    test-process test-storage test-journal test-migration test-power || exit 1; done
 soak: build/test/cluster_soak plain-server
 	@ESTORAJE='$(PLAIN)' test/cluster/soak.sh
 test-sim: platform
@@ -140,7 +140,7 @@ FUZZ_SECONDS ?= 10
 FUZZ_CC = clang $(ALWAYS) -g $(SANITIZE)
 
 # Older sanitizers crash under address space randomization.
-fuzz: fuzz-http fuzz-import fuzz-peer fuzz-log fuzz-view fuzz-etcd ## Fuzz the parsers (FUZZ_SECONDS=...)
+fuzz: fuzz-http fuzz-import fuzz-peer fuzz-log fuzz-journal fuzz-view fuzz-etcd ## Fuzz the parsers (FUZZ_SECONDS=...)
 fuzz-%: build/fuzzer
 	@mkdir -p build/$@ && TARGET=$* $$(setarch -R echo setarch -R 2>/dev/null) $< \
 	    -max_total_time=$(FUZZ_SECONDS) -timeout=30 -max_len=1024 -len_control=0 \
@@ -148,10 +148,16 @@ fuzz-%: build/fuzzer
 	    && echo "$*: $$(tail -n 1 build/$@.txt)" || { tail -n 80 build/$@.txt; false; }
 
 # Only the server's branches guide the fuzzer. fuzz.h leaves some of its
-# variables unused, so we turn the warnings off for it.
+# variables unused, so we turn the warnings off for it. The server gets a tiny
+# journal, since each start would otherwise write or read 32 MiB.
+TINY_JOURNAL = s/^\(.define JOURNAL_BYTES\) .*/\1 (16 * KIB)/; \
+    s/^\(.define JOURNAL_PAGE\) .*/\1 ((size_t)128)/; \
+    s/^\(.define COMMIT_MAX\) .*/\1 (4 * KIB)/
+
 build/fuzzer: test/fuzz/fuzz.c test/fuzz/fuzz.h $(PROGRAM) | platform
 	@CC=clang .ops/need.sh clang sanitizer/asan_interface.h:libclang-rt-dev
-	@$(ANNOUNCE) && $(FUZZ_CC) -fsanitize=fuzzer-no-link -w -DIS_SERVER -include test/fuzz/fuzz.h \
-	    -fno-zero-initialized-in-bss -c -o $@-server.o estoraje.c
+	@$(ANNOUNCE) && sed '$(TINY_JOURNAL)' estoraje.c >$@-server.c
+	@$(FUZZ_CC) -I. -fsanitize=fuzzer-no-link -w -DIS_SERVER -include test/fuzz/fuzz.h \
+	    -fno-zero-initialized-in-bss -c -o $@-server.o $@-server.c
 	@$(FUZZ_CC) -c -o $@.o $< && $(FUZZ_CC) -fsanitize=fuzzer -o $@ $@.o $@-server.o
 .PHONY: fuzz

@@ -60,6 +60,10 @@
 #define LONG          "\xf8" /* 250 times x. */
 #define HUGE          "\xf9" /* 66,000 times x, so two make a large value. */
 #define LAST_LINE     "\xfa" /* That of an export, for the text so far. */
+#define NEXT_PAGE     "\xfb" /* Zeros up to the next page of a journal. */
+
+/* rules.mk gives the server a journal with such small pages. */
+#define PAGE_BYTES 128
 
 /* Every random number is ID, and so that is the id of the node a. */
 #define ID    "1111111111111111"
@@ -74,8 +78,12 @@
     "partition 00 old " #old " new " #new "\npartition 01 old " #old \
                                           " new " #new "\n"
 
-#define EMPTY_LOG(nn) \
-    nn ".log\n" HEADER("estoraje 4 partition " nn " synced 0000000000000039 ")
+/* The node's own salt is 11111111, like all of its random numbers. */
+#define LOG(nn, rest) \
+    nn ".data\n" HEADER("estoraje 6 " nn " 5be07755 " rest " ")
+#define EMPTY_LOG(nn) LOG(nn, "000001 shut 000000000039")
+
+#define COMMIT(page, entries) RECORD(page "-5be07755 0 commit \n" entries "\n")
 
 /* The key x is in partition 1. */
 #define VERSION(digit) "000000000000000" #digit "-0000000000000001"
@@ -150,12 +158,27 @@ static const struct target {
      "end of the export: 1 keys"},
 
     {"log", false, true, CLIENT WRITE RESTART WAIT FULL,
-     WRITE "01.log\n" HEADER("estoraje 4 partition 01 synced 0000000000000200 ")
+     WRITE LOG("01", "000001 shut 000000000200")
            RECORD("5-1 00000001 x \n\n") RECORD("6-1 1000 x a/b\n" LONG "\n")
            "damage" RECORD(VERSION(6) " 00000000 x \n" FOUND FOUND "\n")
            FOUND "torn"
      WRITE "accept-loss\n" RESTART FULL GET("x") FULL PUT WAIT RESTART
      GET("?list"),
+     "\r\n\r\nfound"},
+
+    /* The ring has 95 pages, of which these commits take three and two. The
+     * other log has the old format. */
+    {"journal", false, true, CLIENT WRITE RESTART WAIT FULL,
+     WRITE "00.data\n"
+           HEADER("estoraje 4 partition 00 synced 0000000000000039 ")
+     WRITE LOG("01", "000002 open 000000000039") "torn"
+     WRITE "estoraje.journal\n"
+           HEADER("estoraje 6 journal 5be07755 00000000005f 000000000062 ")
+           NEXT_PAGE COMMIT("5f", "1 2 39 1c\n" RECORD("5-1 1 x \n\n")
+                                  "1 1 39 fa\n" LONG)
+           NEXT_PAGE COMMIT("62", "1 2 55 50\n" FOUND)
+           NEXT_PAGE "00000000 30 64-5be07755 0 commit \n" LONG
+     RESTART GET("x") PUT RESTART WAIT WRITE "accept-loss\n" RESTART,
      "\r\n\r\nfound"},
 
     {"view", true, true, CLIENT REQUEST STORED WRITE RESTART WAIT,
@@ -267,6 +290,15 @@ static void text_end_export(struct text *text) {
     text_add(text, line, strlen(line));
 }
 
+/* Append zeros up to a page's end. The file begins after the line with its
+ * name. */
+static void text_fill_page(struct text *text) {
+    static const char zeros[PAGE_BYTES];
+    size_t file_bytes = text->len - strcspn(text->data, "\n") - 1;
+
+    text_add(text, zeros, (PAGE_BYTES - file_bytes % PAGE_BYTES) % PAGE_BYTES);
+}
+
 /* Do what a mark asks for with the part of a text from `start` on. */
 static void text_seal(struct text *text, size_t start, char mark) {
     size_t len = text->len - start;
@@ -310,6 +342,8 @@ static void text_expand(struct text *text) {
                         byte == NOW[0] ? now_us : latest_op_id);
         } else if (byte == LONG[0] || byte == HUGE[0]) {
             text_add(text, filler, byte == LONG[0] ? 250 : sizeof filler);
+        } else if (byte == NEXT_PAGE[0]) {
+            text_fill_page(text);
         } else if (byte == LAST_LINE[0]) {
             text_end_export(text);
         } else {
@@ -328,7 +362,7 @@ static void text_set(struct text *text, const char *data, size_t len) {
 
 #define FIRST_FILE_FD 3
 
-static char names[16][16];
+static char names[18][24];
 static bool is_disk_full;
 
 /* Return the slot of a file, or -1. */
@@ -367,9 +401,12 @@ int fake_access(const char *name) {
     return file_find(name) < 0 ? -1 : 0;
 }
 
+/* A node that may not look its directory up takes it to be in place. */
 int fake_stat(const char *name, struct stat *info) {
     int slot = file_find(name);
 
+    if (name[0] == '/')
+        errno = EACCES;
     return slot < 0 ? -1 : fstat(FIRST_FILE_FD + slot, info);
 }
 
@@ -422,6 +459,7 @@ static struct process {
     void *allocations[10000];
     size_t allocation_count;
     void *(*worker)(void *);
+    bool is_in_worker;
     int busy_iterations; /* Since the latest step. */
 
     int far_ends[1024]; /* Our end of each socket of the node. */
@@ -474,6 +512,14 @@ int fake_thread(void *(*run)(void *), void *argument) {
     return 0;
 }
 
+static void worker_run(void) {
+    if (process.worker == NULL || process.is_in_worker)
+        return;
+    process.is_in_worker = true;
+    process.worker(NULL);
+    process.is_in_worker = false;
+}
+
 int fake_pipe(int ends[2]) {
     return pipe2(ends, O_NONBLOCK);
 }
@@ -514,8 +560,12 @@ static void salvage_check(void) {
     if (!has_salvaged)
         return;
     file_load("01.corrupt", &kept);
-    assert(kept.len == log_at_start.len);
-    assert(memcmp(kept.data, log_at_start.data, kept.len) == 0);
+
+    /* A replay may have changed an open log before the salvage. */
+    if (strstr(log_at_start.data, " open ") == NULL) {
+        assert(kept.len == log_at_start.len);
+        assert(memcmp(kept.data, log_at_start.data, kept.len) == 0);
+    }
     longjmp(end_of_process, 1);
 }
 
@@ -621,8 +671,11 @@ static void etcd_serve(int fd) {
     close(fd);
 }
 
-/* A worker waits for etcd's reply, so etcd must act now. */
+/* A worker waits for etcd's reply, so etcd must act now. And a start waits for
+ * its workers by reading their pipe, so those must act now. */
 ssize_t fake_read(int fd, void *to, size_t len) {
+    if (fcntl(fd, F_GETPIPE_SZ) > 0)
+        worker_run();
     if (fd == process.etcd_caller) {
         process.etcd_caller = 0;
         etcd_serve(process.far_ends[fd]);
@@ -710,7 +763,7 @@ static void import_check(void) {
     else
         assert(starts_with(heard.data, "HTTP/1.1 400") || is_disk_full);
     if (!is_an_export)
-        assert(!log_has_records("00.log") && !log_has_records("01.log"));
+        assert(!log_has_records("00.data") && !log_has_records("01.data"));
 }
 
 /* Take the step IMPORT. We send about eight chunks, which end anywhere. */
@@ -785,8 +838,7 @@ int fake_poll(struct pollfd *fds, nfds_t count, int timeout_ms) {
     process.busy_iterations++;
     assert(process.busy_iterations < 10000); /* The node must come to rest. */
 
-    if (process.worker != NULL)
-        process.worker(NULL);
+    worker_run();
     receive(&process.client);
     import_check();
     receive(&process.link_from_b);
@@ -807,7 +859,7 @@ static void process_run(void) {
     char *args[] = {"estoraje", target->is_cluster ? etcd : NULL, name, NULL};
 
     process_reset();
-    file_load("01.log", &log_at_start);
+    file_load("01.data", &log_at_start);
     had_corrupt_file = file_find("01.corrupt") >= 0;
     if (setjmp(end_of_process) == 0)
         fake_exit(server_main(target->is_cluster ? 3 : 1, args));
@@ -817,7 +869,7 @@ static void process_run(void) {
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t len) {
     static const char setup[] =
         BASE64(VIEW(EPOCH "2\n" A B("Ready") RINGS(3, 3))) END
-        "id\n" ID "\na" END EMPTY_LOG("00") END EMPTY_LOG("01");
+        "id\n" ID " a" END EMPTY_LOG("00") END EMPTY_LOG("01");
     static struct text file;
 
     now_us = 1000000000;
@@ -853,7 +905,8 @@ int LLVMFuzzerInitialize(int *argc, char ***argv) {
         if (strcmp(targets[i].name, name) == 0)
             target = &targets[i];
     if (target == NULL) {
-        fputs("Set TARGET to http, import, peer, log, view or etcd.\n", stderr);
+        fputs("Set TARGET to http, import, peer, log, journal, view or etcd.\n",
+              stderr);
         exit(2);
     }
     for (int slot = 0; slot < (int)COUNT(names); slot++)
