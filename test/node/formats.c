@@ -123,7 +123,7 @@ static char *receive(FILE *link, const char *pattern) {
     char *message = strchr(got, ' ') + 1;
 
     assert_string_equal(got, sealed(message));
-    return strndup(strchr(message, ' ') + 1, strlen(ANY));
+    return text("%.*s", (int)strlen(ANY), strchr(message, ' ') + 1);
 }
 
 /* ---- Node a as a replica */

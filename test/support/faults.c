@@ -134,7 +134,7 @@ static void kill_if_due(void) {
 
     if (kill_at == NULL || is_on("uncounted-steps"))
         return;
-    if (++calls == atoi(kill_at))
+    if (++calls == strtol(kill_at, NULL, 10))
         raise(SIGKILL);
 }
 
