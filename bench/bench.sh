@@ -6,9 +6,11 @@
 #
 #   CASES     the functions case_* to run; 'requests large pause'
 #   ESTORAJE  the executable to measure
+#   BASELINE  another one, which the case "baseline" compares it with
+#   LOADS     those of that case, such as 'write/60/5000/1024'; see measure_baseline
 #   PAIRS     how many pairs of runs a ratio comes from; 9
 #   ROUNDS    how often a long run or a figure without a ratio is measured; 3
-#   LONG_RUN  the seconds of a run in the case "sustained"; 30
+#   LONG_RUN  the seconds of a run in the cases "sustained" and "volumes"; 30
 #   KEYS      how many keys the case "keys" stores; 1000000
 #   PORT      the servers use the 30 ports after this one; 21000
 #   DIR       where the servers keep their data. The default is build/, because
@@ -246,17 +248,18 @@ draw_pause() {
 
 # record_run STORE MODE PERCENTILE MAXIMUM
 record_run() {
-    record "sustained ${2}s/s" "$1" "$rate"
-    record "99th percentile of those ${2}s in ms" "$1" "$3"
-    record "maximum of those ${2}s in ms" "$1" "$4"
+    record "sustained ${2}s/s$place" "$1" "$rate"
+    record "99th percentile of those ${2}s in ms$place" "$1" "$3"
+    record "maximum of those ${2}s in ms$place" "$1" "$4"
 }
 
+# Each of these takes NODES and MODES.
 sustain_estoraje() {
-    start_estoraje 3
+    start_estoraje "$1"
     fill 1 5000 $KIB
-    for mode in read write; do
-        run_estoraje $mode 60
-        record_run estoraje $mode "$(figure '99th percentile in ms')" \
+    for mode in $2; do
+        run_estoraje "$mode" 60
+        record_run estoraje "$mode" "$(figure '99th percentile in ms')" \
             "$(figure 'maximum in ms')"
     done
     check
@@ -266,17 +269,17 @@ sustain_estoraje() {
 # each slow request, wrk adds those that its client would have sent meanwhile, at
 # the mean interval. We do the same with h2load's log, which is in microseconds.
 sustain_etcd() {
-    start_etcd 3
+    start_etcd "$1"
     keys=1
     value_bytes=$KIB
     fill_etcd
-    for mode in read write; do
-        run_grpc $mode 60 "$dir/log"
+    for mode in $2; do
+        run_grpc "$mode" 60 "$dir/log"
         awk -v interval="$(calculate "60 * 1e6 / $rate")" '
             { us = $3; do print us / 1000; while ((us -= interval) > interval) }
         ' "$dir"/log.* | sort -n >"$dir/times"
         rank=$(($(wc -l <"$dir/times") * 99 / 100))
-        record_run etcd $mode "$(sed -n ${rank}p "$dir/times")" "$(tail -n 1 "$dir/times")"
+        record_run etcd "$mode" "$(sed -n ${rank}p "$dir/times")" "$(tail -n 1 "$dir/times")"
         rm "$dir"/log.*
     done
 }
@@ -284,22 +287,31 @@ sustain_etcd() {
 # latest ROW COLUMN: Print the figure that was recorded last.
 latest() { grep -F "$1|$2|" "$dir/results" | tail -n 1 | cut -d '|' -f 3; }
 
-case_sustained() {
-    has_h2load || fail 'the case sustained needs h2load, from nghttp2-client'
+# measure_sustained NODES MODES [LABEL OPERATIONS_PER_SECOND LATENCY_MS]
+measure_sustained() {
+    has_h2load || fail 'sustained load needs h2load, from nghttp2-client'
     run_seconds=$LONG_RUN
+    place=${3:+ on $3}
     order='estoraje etcd'
     for _ in $(seq "$ROUNDS"); do
         for store in $order; do
-            begin 3
-            "sustain_$store"
+            begin "$1"
+            if [ -n "$place" ]; then
+                mount_volume 1 "$4" "$5"
+                mount_volume 25 "$4" "$5"
+            fi
+            "sustain_$store" "$1" "$2"
         done
-        for row in 'sustained reads/s' 'sustained writes/s'; do
+        for mode in $2; do
+            row="sustained ${mode}s/s$place"
             record "$row" "$RATIO" \
                 "$(calculate "$(latest "$row" estoraje) / $(latest "$row" etcd)")"
         done
         order="${order#* } ${order% *}"
     done
 }
+
+case_sustained() { measure_sustained 3 'read write'; }
 
 # ---- Slow volumes.
 
@@ -310,32 +322,59 @@ mount_volume() {
         test/support/slowdisk.sh "$dir/server$1" 2000
 }
 
-# measure_volume LABEL OPERATIONS_PER_SECOND LATENCY_MS NODES CLIENTS
-measure_volume() {
-    begin "$4"
-    for n in $(seq "$4"); do
-        mount_volume "$n" "$2" "$3"
-        mount_volume $((24 + n)) "$2" "$3"
-    done
-    start_both "$4" 5000 $KIB
-
-    # The first writes also create files and make them grow.
-    for _ in 1 2 3; do
-        run_estoraje write "$5"
-        run_etcd write "$5"
-    done
-    compare "writes/s on $1, $5 clients" write "$5"
-    check
-}
-
+# Short runs would miss most checkpoints and compactions.
 case_volumes() {
     begin 1
     mount_volume 1 3000 1 || return 0 # slowdisk.sh has printed the reason.
 
-    measure_volume 'a cloud volume' 3000 1 1 60
-    measure_volume 'a cloud volume' 3000 1 1 300
-    measure_volume 'a cloud volume' 3000 1 3 60
-    measure_volume 'a hard disk' 200 5 1 60
+    measure_sustained 1 write 'a cloud volume' 3000 1
+    measure_sustained 1 write 'a hard disk' 200 5
+}
+
+# ---- Durable writes of all kinds, beside another build of estoraje.
+
+run_baseline() { load "$baseline_nodes" "$1" "$2"; }
+
+# start_baseline NODES: Its nodes are the servers from 11 on.
+start_baseline() {
+    baseline_nodes=$(seq 11 $((10 + $1)))
+    measured=$ESTORAJE ESTORAJE=$BASELINE flags=${flags:+$flags/baseline}
+    # shellcheck disable=SC2086 # $baseline_nodes is a list.
+    start_nodes $baseline_nodes
+    ESTORAJE=$measured
+}
+
+# measure_baseline LABEL NODES [OPERATIONS_PER_SECOND LATENCY_MS]
+# Each load is a mode, the clients, the keys and the bytes of a value.
+measure_baseline() {
+    for kind in ${LOADS:-write/1/5000/1024 write/60/5000/20 write/60/5000/1024 \
+        write/60/1/1024 insert/60/5000/1024 write/999/5000/1024 write/1/500/30000 \
+        write/60/500/8192 write/60/500/30000 write/60/500/100000 write/6/64/$MIB}; do
+        IFS=/ read -r mode clients keys value_bytes <<END
+$kind
+END
+        begin "$2"
+        if [ $# = 4 ]; then
+            mount_volume 1 "$3" "$4"
+            mount_volume 11 "$3" "$4"
+        fi
+        start_estoraje "$2"
+        start_baseline "$2"
+        compare "${mode}s/s on $1, $clients clients, $keys keys of $value_bytes bytes" \
+            "$mode" "$clients" estoraje baseline
+    done
+}
+
+case_baseline() {
+    [ -x "${BASELINE-}" ] || fail 'the case baseline needs an executable as BASELINE'
+    run_seconds=2
+    measure_baseline 'this disk' 1
+    measure_baseline 'this disk' 3
+
+    begin 1
+    mount_volume 1 3000 1 || return 0 # slowdisk.sh has printed the reason.
+    measure_baseline 'a cloud volume' 1 3000 1
+    measure_baseline 'a hard disk' 1 200 5
 }
 
 # ---- Many keys.
