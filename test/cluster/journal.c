@@ -43,7 +43,7 @@ static void expect_refill_after(const char *damage) {
 
     /* The new logs get a new journal. */
     node_restart(c);
-    assert_int_equal(node_logged(c, "estoraje.journal"), 0);
+    assert_int_equal(node_logged(c, "estoraje.journal is"), 0);
 }
 
 TEST_CASE(member_without_its_journal_is_refilled) {
@@ -56,6 +56,15 @@ TEST_CASE(member_with_a_damaged_commit_is_refilled) {
 
 TEST_CASE(member_with_the_journal_of_another_is_refilled) {
     expect_refill_after("cp a/estoraje.journal $journal");
+}
+
+TEST_CASE(member_that_cannot_set_all_logs_aside_changes_none) {
+    cluster_start("abc");
+    node_kill(c);
+    MUST("rm c/estoraje.journal && touch c/20.corrupt && cp -R c before");
+    node_spawn(c);
+    expect_exit(c, 1, "20.corrupt exists already");
+    MUST("diff -r c before");
 }
 
 TEST_CASE(member_needs_no_journal_after_a_clean_stop) {

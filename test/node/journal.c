@@ -326,7 +326,7 @@ TEST_CASE(torn_last_commit_is_left_out_and_logged) {
     node_cut_power(node);
     journal_flip_bit("torn");
     node_start(node);
-    assert_int_equal(node_logged(node, JOURNAL " has an unfinished write"), 1);
+    assert_int_equal(node_logged(node, JOURNAL " up to an unfinished write"), 1);
     keys_expect(node, 10, "");
     node_restart(node);
     assert_int_equal(node_logged(node, "unfinished write"), 0);
@@ -521,4 +521,50 @@ TEST_CASE(renamed_directory_ends_the_node_without_a_loss) {
         MUST("rm -rf a && mv moved a");
         keys_expect_after_cut(node, 20, text("%zu", i));
     }
+}
+
+TEST_CASE(earlier_copy_of_the_journal_ends_the_node_without_a_loss) {
+    struct node *node = node_with_journal();
+
+    keys_put(node, 3, "old");
+    MUST("cp " JOURNAL " earlier");
+    keys_put(node, 3, "new");
+    pass_time(2);
+    MUST("cp earlier " JOURNAL);
+    clock_jump(1);
+    expect_exit(node, 1, JOURNAL);
+    node_start(node);
+    keys_expect(node, 3, "new");
+}
+
+/* ---- Copies and limits */
+
+/* The large record is in neither copy, so the journal's last one has a gap. */
+TEST_CASE(copy_of_a_running_node_opens_without_its_last_writes) {
+    struct node *node = node_with_journal();
+
+    put(node, "/key", "copied");
+    MUST("mkdir copy && cp a/*.data copy");
+    put(node, "/key", repeated('v', 40000));
+    put(node, "/key", "later");
+    MUST("cp a/id " JOURNAL " copy");
+    node_kill(node);
+    MUST("rm -r a && mv copy a");
+
+    node_start(node);
+    assert_int_equal(node_logged(node, "has not stopped cleanly"), 1);
+    assert_int_equal(node_logged(node, "unfinished write"), 1);
+    expect_read(node, "/key", "copied");
+}
+
+TEST_CASE(node_whose_files_must_be_small_works_without_a_journal) {
+    struct node *node = node_prepare();
+
+    node->prefix = "sh -c 'ulimit -f 20000 && exec \"$@\"' sh";
+    node_start(node);
+    keys_put(node, 3, "small");
+    pass_time(3);
+    assert_int_equal(node_logged(node, "writes are slower"), 1);
+    MUST("test ! -e " JOURNAL " && test ! -e a/estoraje.tmp");
+    keys_expect_after_cut(node, 3, "small");
 }
