@@ -63,7 +63,7 @@ static char *view_text(int epoch, const char *more_nodes) {
 
 /* Return a message, with the checksum of its first line in front. */
 static char *sealed(const char *message) {
-    char *line = strndup(message, strcspn(message, "\n") + 1);
+    char *line = text("%.*s", (int)strcspn(message, "\n") + 1, message);
 
     return text("%08x %s", checksum(line), message);
 }

@@ -762,7 +762,8 @@ DISK_TEST_CASE(housekeeping_spares_a_replaced_log, EVERYWHERE) {
     enum { COMPACTS, TRIMS, STOPS, ROUNDS };
     struct node *node = node_new("a");
 
-    disk_create(node, 160);
+    /* With a journal, space would be short from the start. */
+    disk_create(node, 155);
     node->flags = "-sync second";
     node_fault(node, "stopped-clock", true);
     for (int round = 0; round < ROUNDS; round++) {

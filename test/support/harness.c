@@ -1006,6 +1006,10 @@ int main(void) {
         fputs("FILE_SYSTEM must be one of: " EVERYWHERE "\n", stderr);
         return 1;
     }
+
+    /* Some programs have no test for some file systems. */
+    if (test_count == 0)
+        return 0;
     environment_clean();
     setenv("ESTORAJE", absolute, true);
     checkout = realpath(".", NULL);
