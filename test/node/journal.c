@@ -326,7 +326,8 @@ TEST_CASE(torn_last_commit_is_left_out_and_logged) {
     node_cut_power(node);
     journal_flip_bit("torn");
     node_start(node);
-    assert_int_equal(node_logged(node, JOURNAL " up to an unfinished write"), 1);
+    assert_int_equal(node_logged(node, JOURNAL " up to an unfinished write"),
+                     1);
     keys_expect(node, 10, "");
     node_restart(node);
     assert_int_equal(node_logged(node, "unfinished write"), 0);
