@@ -44,7 +44,7 @@ FILE_SYSTEMS ?= tmpfs ext4 xfs btrfs btrfs-nocow btrfs-zstd
 
 # Debian has etcdctl in a package of its own. Without it, some tests are skipped.
 test: platform ## Run the tests (or one program: make test-http ONLY='*chunk*')
-	@echo 'The tests take three to six minutes on two cores.'
+	@echo 'The tests take five to ten minutes on two cores.'
 	@$(NEED) etcdctl:etcd-client 2>/dev/null || true
 	@$(MAKE) -s -j2 $(SERVER) $(SIM)/server.so $(SIM)/sim $(NAMES:%=build/test/%)
 	@export RESULTS=build/test/results && : >$$RESULTS; \
