@@ -248,7 +248,7 @@ TEST_CASE(read_gets_304_if_the_client_has_the_value) {
           {"GET /key", IF_NONE_MATCH("\"x\""), 200, "1"},
           {"GET /key", IF_NONE_MATCH("\"0TAG\", \"*\""), 200, "1"},
           {"GET /key", IF_NONE_MATCH("\"TAG0\""), 200, "1"},
-          {"GET /key", IF_MATCH("\"x\""), 200, "1"},
+          {"GET /key", IF_MATCH("\"x\""), 412},
           {"DELETE /key", "", 200},
           {"GET /key", IF_NONE_MATCH(ETAG), 404});
 }
@@ -267,8 +267,8 @@ TEST_CASE(one_range_is_served_and_any_other_is_ignored) {
           {"GET /key", RANGE("-"), 200, "abcd"},
           {"GET /key", RANGE("0-0,2-2"), 200, "abcd"},
           {"GET /key", RANGE("0-0") RANGE("2-2"), 200, "abcd"},
-          {"GET /key", RANGE("1-") "If-Range: " ETAG "\r\n", 200, "abcd"},
-          {"GET /key", RANGE("1-") IF_MATCH(ETAG), 200, "abcd"},
+          {"GET /key", RANGE("1-") "If-Range: " ETAG "\r\n", 206, "bcd"},
+          {"GET /key", RANGE("1-") IF_MATCH(ETAG), 206, "bcd"},
           {"GET /key", RANGE("1-") "If-Unmodified-Since: x\r\n", 200, "abcd"},
           {"GET /key", RANGE("1-") "If-Modified-Since: x\r\n", 206, "bcd"},
           {"GET /key", RANGE("9-") IF_NONE_MATCH(ETAG), 304},

@@ -459,21 +459,19 @@ TEST_CASE(export_needs_no_more_memory_if_values_grow) {
     fclose(exporter);
 }
 
-enum { UPLOADS = 40, SLOW_CLIENTS = UPLOADS + 6 };
+enum { SLOW_CLIENTS = 26 };
 
-/* Let slow clients take all memory for large values. Uploads take the part for
- * transfers, so readers of the key "large" keep the rest. */
+/* Let slow readers take all memory for downloads. Each gets another version of
+ * the key "large", which in the end has a version that nobody has read. */
 static void buffers_fill(const struct node *node, FILE *clients[SLOW_CLIENTS]) {
-    put(node, "/large", repeated('v', VALUE_MAX));
-    for (int i = 0; i < UPLOADS; i++) {
-        clients[i] =
-            http_start(node, "PUT /key", "Content-Length: 16777216\r\n", NULL);
-        http_expect(node, "GET /_health", "", NULL, 200);
-    }
-    for (int i = UPLOADS; i < SLOW_CLIENTS; i++) {
+    const char *value = repeated('v', VALUE_MAX);
+
+    for (int i = 0; i < SLOW_CLIENTS; i++) {
+        put(node, "/large", value);
         clients[i] = http_start(node, "GET /large", "", NULL);
         assert_true(http_has_input(clients[i], PATIENCE_MS));
     }
+    put(node, "/large", value);
 }
 
 /* Small values wait for no memory by themselves. But once that is used up, each
