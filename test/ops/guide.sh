@@ -31,15 +31,15 @@ count_corrupt() { find "$@" -name '*.corrupt' | wc -l; }
 all_run() { curl -fsS --fail-early '10.0.0.[1-3]:8000/_health'; }
 asks_for_consent() { sh -c "$(code 'for node in')" | grep "$(code 'create the file accept-loss')"; }
 
-list_names() { sh -c "$(code '.[].name')" | sort | xargs; }
+list_names() { curl -s 10.0.0.1:8000/_nodes_discovery | jq -r '.[].name' | sort | xargs; }
 
 step "The alerts"
 code scrape_configs >.ops/prometheus.yml
 run sh -c "cd .ops && $(code promtool)"
 run promtool test rules test/ops/alerts.yml
 
-step "The nodes have the metrics that the alerts use"
-grep -o 'estoraje_[a-z_]*' .ops/alerts.yml >/run/metrics
+step "The nodes have the metrics that the alerts and the guide name"
+grep -ho 'estoraje_[a-z_]\+' .ops/alerts.yml .ops/README.md | grep -v 'estoraje_node$' | sort -u >/run/metrics
 while read -r metric; do on a "curl 10.0.0.1:8000/_metrics | grep -w $metric"; done </run/metrics
 
 step "The check of the cluster also works in zsh"
@@ -196,6 +196,7 @@ eventually is_healthy 'a b c'
 
 step "A lost view"
 on a 'systemctl stop etcd && rm -r /var/default.etcd && systemctl start etcd'
+eventually grep "$(code 'etcd has lost')" /run/a/var/estoraje.log
 eventually grep etcdctl /run/a/var/estoraje.log
 write_keys b new
 eventually prints 3 sh -c "($(code 'for node in')) | grep -c 'etcd.:false'"

@@ -63,6 +63,18 @@ run curl -fsS --fail-early -H 'Host: store.example' -d named '10.0.0.5:8002/key?
 run prints named curl -s -H 'Host: store.example' 10.0.0.5:8002/key
 run prints named curl -s --proxy 10.0.0.5:8002 store.example/key
 
+step "The guide's rules of your own"
+kill "$(cat /run/8002.pid)"
+{ code 'set-header TTL' && code Allow-Origin; } >/run/rules
+sed -i.plain '/^frontend/,/mode http/{/mode http/r /run/rules
+}' .ops/haproxy.cfg
+start_balancer 8006 127.0.0.1:8100
+mv .ops/haproxy.cfg.plain .ops/haproxy.cfg
+run curl -fsS --fail-early -d x '10.0.0.5:8006/{ccache/first,other,ccache/later}'
+run prints 2 sh -c "curl -sI '10.0.0.5:8006/ccache/{first,later}' | grep -ci '^TTL: 604[78]'"
+run sh -c '! curl -sI 10.0.0.5:8006/other | grep -i ^TTL'
+run sh -c 'curl -sI 10.0.0.5:8006/other | grep -i "allow-origin: https://app.example.com"'
+
 step "With the environment of compose.yaml, it checks Host as that node does"
 variables=$(sed -n '/^  haproxy:/,/^$/s/.*environment: {\(.*\)}/\1/p' .ops/compose.yaml |
     sed 's/: /=/g; s/,//g')
@@ -84,7 +96,7 @@ both_respond 403 evil.example evil.example:8000 evil. localhost.evil.example evi
     127.0.0.1.evil.example
 run sh -c "curl -s -H 'Host: evil.example' 10.0.0.5:8003/key1 | grep 'use localhost'"
 run curl -fsS --fail-early -d x '10.0.0.5:8003/composed?[1-2]'
-kill $! "$(cat /run/8002.pid)" "$(cat /run/8003.pid)"
+kill $! "$(cat /run/8003.pid)" "$(cat /run/8006.pid)"
 
 # This load balancer leads only to a, so that one node gets all transfers.
 step "Beside 25 slow transfers, another client writes and reads a large value"
