@@ -7,6 +7,17 @@ step "Links"
 find . -name '*.md' -exec grep -HoP '(\]\(|src=")\K[^:)"#]+(?=[)"#])' {} + >/run/links
 while IFS=: read -r text path; do run test -e "${text%/*}/$path"; done </run/links
 
+# has_heading FILE ANCHOR
+has_heading() {
+    sed -n 's/^##* //p' "$1" | tr '[:upper:] ' '[:lower:]-' | tr -cd '[:alnum:]\n-' | grep -x "$2"
+}
+
+step "Links to headings"
+find . -name '*.md' -exec grep -HoP '\]\(\K[^:)#]*#[^)]+' {} + >/run/links
+while IFS=':#' read -r text path anchor; do
+    run has_heading "${text%/*}/${path:-${text##*/}}" "$anchor"
+done </run/links
+
 step "On another system, the tests and the benchmark print the README's Docker command, and compile nothing"
 mkdir /run/macos && printf '#!/bin/sh\necho Darwin\n' >/run/macos/uname && chmod +x /run/macos/uname
 docker=$(grep -x 'docker .* shell' README.md) || fail 'the README lacks that command'
@@ -35,6 +46,8 @@ sed -n '/^```console/,/^```$/p; s/^make start NODES=.*/$ & >\&2/p' README.md |
 run sh -ec "exec >/run/printed; $(sed -n 's/^\$ \(.*\)/\1; echo/p' /run/session)"
 run prints "$(grep -v '^\$ ' /run/session | normalize -)" normalize /run/printed
 run cmp copy.png .ops/ring.png
+run sh -c "$(sed -n '/^url=/,/ mv /p' README.md)"
+run cmp download .ops/ring.png
 
 step "make start adds a removed node again only if asked, and then keeps it"
 run make stop start
@@ -181,8 +194,7 @@ start_runs_a_change() {
 step "make start restarts the nodes after a change, but only after one that compiles"
 start_runs_a_change first-change
 
-# The script of such a version leaves the files data/*.build as they are.
-step "make start also restarts the nodes that a checkout of an earlier version has started"
+step "make start also restarts the nodes if the files data/*.build describe other processes"
 mkdir /run/builds && cp data/*.build /run/builds
 change_release '"earlier"'
 run make start CFLAGS=-O0

@@ -1,11 +1,12 @@
 #!/bin/sh
-# make test-tools: Run each row of the guide's table "Tools that work unchanged".
-# Each tool sees a value change, and must not go on with the old one. Then try the
-# slips with which real clients would destroy or leak a value.
+# make test-tools: Run each row of the README's table "Tools that work unchanged".
+# Each tool sees a value change, and must not go on with the old one. Then resume
+# downloads, and try the slips with which real clients would destroy or leak a value.
+# shellcheck disable=SC2016 # Quoted commands are expanded where they run.
 
 # These four do not work if they are merely unpacked, so we cannot fetch them.
 .ops/need.sh http:httpie nix:nix-bin pip:python3-pip chromium || exit 1
-NEEDS='ccache rclone'
+NEEDS='ccache rclone wget aria2c:aria2'
 . test/support/sandbox.sh
 
 # pip trusts localhost anyway, so the node has another address.
@@ -14,8 +15,14 @@ ip address add 10.0.0.1 dev lo
 ./estoraje -host 10.0.0.1 -dataPath /run/data 2>/dev/null &
 eventually curl -f $URL/_health
 
-# use TEXT [SED_SCRIPT]: Run the guide's command with that text, and fill in its blanks.
-use() { run sh -c "$(code "$1" | sed "${2-}")"; }
+# span TEXT: Print the first span of code in the README that contains TEXT.
+span() {
+    awk -F '`' '{ for (i = 2; i < NF; i += 2) print $i }' README.md | grep -m 1 -F -e "$1" ||
+        echo 'echo The README lacks this command; false'
+}
+
+# use TEXT [SED_SCRIPT]: Run the README's command with that text, and fill in its blanks.
+use() { run sh -c "$(span "$1" | sed "${2-}")"; }
 
 try_ccache() {
     echo "char version[] = \"$1\";" >value.c
@@ -66,12 +73,102 @@ try_rclone() {
     run prints "version=$1" cat fetched
 }
 
-tools=$(sed -n '/^### Tools/,/^### When/s/^| \([^ ]*\) |.*`.*/\1/p' .ops/README.md)
+tools=$(sed -n '/^### Tools/,/^### Adding/s/^| \([^ ]*\) |.*`.*/\1/p' README.md)
 run test -n "$tools"
 for tool in $tools; do
     step "$tool"
     run command -v "try_$tool"
     for version in 1.4.2 1.4.3; do "try_$tool" $version; done
+done
+
+step "ccache with two nodes keeps its cache while the first is frozen or dead"
+etcd --data-dir /run/etcd >/dev/null 2>&1 &
+for port in 8203 8202 8201; do
+    ./estoraje -name n$port -port $port -dataPath /run/n$port -etcd http://127.0.0.1:2379 2>/dev/null &
+done
+eventually prints 3 sh -c 'curl -s localhost:8202/_nodes_discovery | grep -o Ready | wc -l'
+eventually prints 3 sh -c "curl -s 'localhost:[8201-8203]/_ready' | grep -cx ok"
+two_nodes=$(span URL2)
+
+# compile SETTING: Begin with an empty local cache. Fail unless there is a hit within five seconds.
+compile() {
+    CCACHE_DIR=$(mktemp -d) URL=http://127.0.0.1:8201 URL2=http://127.0.0.1:8202 sh -c "
+        $1 timeout 5 ccache gcc -c value.c && ccache --print-stats | grep '^direct_cache_hit.1$'"
+}
+compile "$two_nodes" >/dev/null
+run compile "$two_nodes"
+kill -STOP $!
+run compile "$(echo "$two_nodes" | sed "s,/ccache,&$(span operation-timeout),g")"
+kill -KILL $!
+run compile "$two_nodes"
+
+# The two versions have the same length, so that only their tags tell them apart.
+head -c 16M /dev/urandom >first && head -c 16M /dev/urandom >second
+store() { run curl -f -T "$1" $URL/img/ring.png; }
+resume=$(sed -n '/^url=/,/ mv /p' README.md | sed "s/localhost:8000/$NODE/")
+
+# Run the README's commands, and kill the second curl once it has written 4 MiB.
+interrupt_download() {
+    rm -f download part-*
+    sh -c "ulimit -f 8192; $resume" 2>/dev/null
+    run test ! -e download
+    run prints 4194304 stat -c %s part-*
+}
+
+# resume_with FUNCTION: Run those commands, with a shell function in place of curl.
+resume_with() { sh -c "curl() { $1; }; $resume"; }
+
+step "A download resumes where it was interrupted"
+store first
+interrupt_download
+run prints '206 12582912' resume_with \
+    'case $1 in *I) ;; *) set -- -w "%{http_code} %{size_download}" "$@" ;; esac; command curl "$@"'
+run cmp download first
+
+step "It also ends if only the rename was missing"
+interrupt_download
+cp first part-*
+run sh -c "$resume"
+run cmp download first
+
+step "It starts over if the value has been overwritten in between"
+interrupt_download
+store second
+run sh -c "$resume"
+run cmp download second
+
+step "It fails if the value is overwritten between its two requests, and the next run succeeds"
+store first
+interrupt_download
+resume_with "command curl \"\$@\" && command curl -fs -T second $URL/img/ring.png" 2>/run/error
+run grep 412 /run/error
+run test ! -e download
+run sh -c "$resume"
+run cmp download second
+
+step "It keeps an earlier download if its first request fails, or the key is gone"
+store first
+resume_with 'case $1 in *I) return 7 ;; esac; command curl "$@"' 2>/run/error
+run grep 412 /run/error
+run curl -f -X DELETE $URL/img/ring.png
+run sh -c "! { $resume; }"
+run cmp download second
+
+# Each of these commands goes on with the file ring.png.
+for client in 'curl -fsS -C - -O' 'wget -c' 'aria2c -c'; do
+    step "$client resumes with If-Match, and would splice two versions without it"
+    store first
+    condition="--header 'If-Match: $(curl -sI -o /dev/null --etag-save - $URL/img/ring.png)'"
+    head -c 4M first >ring.png
+    run sh -c "$client $condition $URL/img/ring.png"
+    run cmp ring.png first
+
+    store second
+    head -c 4M first >ring.png
+    run sh -c "! $client $condition $URL/img/ring.png"
+    run prints 4194304 stat -c %s ring.png
+    run sh -c "$client $URL/img/ring.png"
+    run sh -c '{ head -c 4M first && tail -c 12M second; } | cmp - ring.png'
 done
 
 step "Without -I and a terminal, HTTPie sends an empty POST, which leaves the value"
