@@ -75,7 +75,7 @@ kill -9 "$(cat data/node2.pid)"
 eventually sh -c 'make status | grep "no quorum"'
 run make start
 eventually page_shows '>All 32 partitions'
-eventually page_shows '<td>[1-9][0-9.]*&nbsp;KiB'
+eventually page_shows '<td>[1-9][0-9.]*&nbsp;MiB'
 
 step "The ring page has a bar for a node that joins, and that the others cannot reach"
 ./estoraje -name late -port 8009 -host 127.0.0.2 -listen 127.0.0.1 -dataPath /run/late \
