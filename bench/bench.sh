@@ -1,14 +1,16 @@
 #!/bin/sh
-# Measure estoraje beside etcd, and print a table in Markdown. README.md in this
-# directory explains the method. If gnuplot is installed, draw build/pause.svg too.
+# Measure estoraje beside etcd and nginx, and print tables in Markdown. README.md in
+# this directory explains the method. If gnuplot is installed, draw build/pause.svg too.
 #
 # Usage: make bench [SETTING=VALUE...]
 #
-#   CASES     the functions case_* to run; 'requests large pause'
+#   CASES     the functions case_* to run, here and in hot.sh; 'pause requests hot remote'
 #   ESTORAJE  the executable to measure
 #   BASELINE  another one, which the case "baseline" compares it with
 #   LOADS     those of that case, such as 'write/60/5000/1024'; see measure_baseline
-#   PAIRS     how many pairs of runs a ratio comes from; 9
+#   READS     the loads of the cases "hot" and "remote", as CLIENTS/SIZE, such as
+#             '8/1M 500/300K'. "hot" also takes CLIENTS/SIZE/KEYS.
+#   PAIRS     how many pairs of runs a ratio comes from; 3
 #   ROUNDS    how often a long run or a figure without a ratio is measured; 3
 #   LONG_RUN  the seconds of a run in the cases "sustained" and "volumes"; 30
 #   KEYS      how many keys the case "keys" stores; 1000000
@@ -19,7 +21,7 @@ set -eu
 export LC_ALL=C
 cd "$(dirname "$0")/.."
 
-: "${CASES:=requests large pause}" "${ESTORAJE:=./estoraje}" "${PAIRS:=9}"
+: "${CASES:=pause requests hot remote}" "${ESTORAJE:=./estoraje}" "${PAIRS:=3}"
 : "${ROUNDS:=3}" "${LONG_RUN:=30}" "${KEYS:=1000000}" "${PORT:=21000}" "${DIR:=build}"
 TIMEOUT=600 # We give up on a step after so many seconds.
 KIB=1024
@@ -27,6 +29,7 @@ MIB=1048576
 RATIO='Times as fast'
 dir=
 . bench/tools.sh
+. bench/hot.sh
 
 # ---- Results.
 
@@ -66,11 +69,14 @@ print_cell() {
 # On ARM, as in Docker on a Mac, etcd 3.4 does nothing without this variable.
 etcd_version() { ETCD_UNSUPPORTED_ARCH=arm64 etcd --version 2>&1 | grep '^etcd Version'; }
 
-print_table() {
+print_machine() {
     echo "$(nproc) CPUs ($(grep -Po -m 1 'model name\s*: \K.*' /proc/cpuinfo))," \
         "$(awk '/^MemTotal/ { printf "%.0f", $2 / 2^20 }' /proc/meminfo) GiB," \
         "$(uname -sm), $(df --output=fstype "$dir" | tail -n 1);" \
-        "$(etcd_version); $PAIRS pairs, $ROUNDS rounds"
+        "$(etcd_version); $(nginx -v 2>&1); $PAIRS pairs, $ROUNDS rounds"
+}
+
+print_table() {
     printf '\n| Median (range) |'
     distinct 2 | sed 's/.*/ & |/' | tr -d '\n'
     printf '\n| --- |%s\n' "$(distinct 2 | sed 's/.*/ ---: |/' | tr -d '\n')"
@@ -83,11 +89,20 @@ print_table() {
     done
 }
 
+# The next figures go into a new table, which may have other columns.
+end_table() {
+    [ -e "$dir/results" ] || return 0
+    print_table >>"$dir/tables"
+    rm "$dir/results"
+}
+
 # ---- Pairs. The machine's speed drifts, but two runs in a row see much the same.
 
 # Each of these takes MODE and CLIENTS, and sets $rate from one run.
 # Without h2load, etcd has no rate over gRPC.
-run_estoraje() { load "$nodes" "$1" "$2"; }
+run_estoraje() {
+    if [ "$1" = hot ]; then read_hot 1; else load "$nodes" "$1" "$2"; fi
+}
 run_etcd() {
     rate=
     if [ "$1" = insert ]; then
@@ -109,6 +124,7 @@ record_rate() {
 
 # compare ROW MODE CLIENTS [FIRST SECOND]: Alternate run_FIRST and run_SECOND. The
 # ratio is that of their rates, so in every row it is above 1 if FIRST is faster.
+# The two names head the columns, with spaces for their underscores.
 compare() {
     first=${4:-estoraje}
     second=${5:-etcd}
@@ -122,8 +138,8 @@ compare() {
             esac
             sleep 0.1 # etcd commits its last writes to its database in this time.
         done
-        record_rate "$1" "$first" "$first_rate"
-        record_rate "$1" "$second" "$second_rate"
+        record_rate "$1" "$(echo "$first" | tr _ ' ')" "$first_rate"
+        record_rate "$1" "$(echo "$second" | tr _ ' ')" "$second_rate"
         if [ -n "$second_rate" ]; then
             record "$1" "$RATIO" "$(calculate "$first_rate / $second_rate")"
         fi
@@ -152,14 +168,9 @@ case_requests() {
         compare 'a single write in ms' write 1
         compare 'writes/s' write 60
         check
-    done
-}
 
-case_large() {
-    for count in 1 3; do
         begin $count
         start_both $count 64 $MIB
-        compare 'reads/s of 1 MiB' read 6
         compare 'writes/s of 1 MiB' write 6
         check
     done
@@ -210,8 +221,8 @@ measure_pause() {
         "$(awk '$2 > 0 { print 1000 * ($2 - $1) }' "$writes" | sort -g | tail -n 1)"
 }
 
-# The case before this one may leave the disk busy, so the states take turns at
-# going first.
+# Another case may leave the disk busy. So this case is the first by default, and
+# the states take turns at going first.
 case_pause() {
     states='killed frozen unharmed'
     for round in $(seq "$ROUNDS"); do
@@ -539,10 +550,12 @@ trap 'exit 1' HUP INT PIPE TERM
 for case_name in $CASES; do
     run_seconds=1
     "case_$case_name"
+    end_table
 done
 
-[ -e "$dir/results" ] || exit 0
-print_table
+[ -e "$dir/tables" ] || exit 0
+print_machine
+cat "$dir/tables"
 if ! has_h2load; then
     printf '\n%s\n' "etcd's gRPC is left out, because h2load (nghttp2-client) is missing."
 fi

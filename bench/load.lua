@@ -7,7 +7,8 @@
 -- and the total size. The mode "check" compares every byte.
 --
 -- The script exits with 1 after any error, or if a server has stopped responding.
--- Otherwise, it ends with the figures that bench.sh reads.
+-- Otherwise, it ends with the figures that bench.sh reads. Only the mode "hot"
+-- counts its errors instead.
 
 local function fail(message)
     print(message)
@@ -128,6 +129,7 @@ end
 
 local MODES = {
     read = { at_random, get, reads_values = true },
+    hot = { at_random, get },
     cold = { scattered, get, reads_values = true },
     write = { at_random, put },
     insert = { at_random, insert },
@@ -202,18 +204,33 @@ function init(args)
     local url = args[4 + thread_index % (#args - 3)]
     wrk.thread.addr = wrk.lookup(url:match("^http://(.*):(%d+)$"))[1]
 
-    mode_name, key_count = args[1], tonumber(args[2])
-    padding = string.rep("v", args[3] - #path_of(1))
-    etcd_value = base64_of_length(tonumber(args[3]))
+    mode_name, key_count, value_bytes = args[1], tonumber(args[2]), tonumber(args[3])
+    padding = string.rep("v", value_bytes - #path_of(1))
+    etcd_value = base64_of_length(value_bytes)
     math.randomseed(100 * os.time() + thread_index)
     local send, make_request, batch_size = unpack(MODES[mode_name])
     send(make_request, batch_size)
+end
+
+-- When hundreds of clients read a large value, most responses are still under way
+-- at the end of a short run. So the rate of large values comes from the bytes that
+-- have arrived, of which the headers are less than 0.5%.
+local function print_hot_figures(summary)
+    local value_bytes, errors = threads[1]:get("value_bytes"), 0
+    local values = summary.requests - summary.errors.status
+
+    if value_bytes >= 65536 then values = summary.bytes / value_bytes end
+    if summary.bytes == 0 then fail("no response came") end
+    for _, count in pairs(summary.errors) do errors = errors + count end
+    print("errors: " .. errors)
+    print("rate: " .. values / summary.duration * 1e6)
 end
 
 function done(summary, latency)
     local mode, requests = MODES[threads[1]:get("mode_name")], summary.requests
     local has_values = summary.bytes >= requests * #threads[1]:get("padding")
 
+    if mode == MODES.hot then return print_hot_figures(summary) end
     for kind, count in pairs(summary.errors) do
         if count > 0 then fail(kind .. " errors: " .. count) end
     end

@@ -1,6 +1,6 @@
 #!/bin/sh
 # make test-bench: Check that the benchmark runs, and notices a server that fails.
-NEEDS='wrk h2load:nghttp2-client'
+NEEDS='wrk h2load:nghttp2-client nginx'
 . test/support/sandbox.sh
 
 step "The benchmark's script fails if a node freezes in the last second"
@@ -17,6 +17,7 @@ export ETCD_NAME=other PAIRS=1 ROUNDS=1 LONG_RUN=2
 run sh -c 'make -s bench >/run/table && make -s bench CASES=sustained >>/run/table'
 run make -s bench CASES=keys KEYS=1000
 run all_have_stopped
+run sh -c '! grep -lx nginx /proc/[0-9]*/comm'
 
 # With one pair, a row's ratio must follow from its two figures, but for rounding.
 step "A ratio is above 1 if estoraje has the higher rate, or the lower latency"
@@ -27,7 +28,54 @@ $5 + 0 > 0 {
 }
 END { print right }
 AWK
-run prints 14 awk -F '|' -f /run/ratios.awk /run/table
+run prints 20 awk -F '|' -f /run/ratios.awk /run/table
+
+# cell ROW: Print the first figure of that row in /run/table.
+cell() { grep -F "$1 |" /run/table | cut -d '|' -f 3 | tr -d ' '; }
+
+# is_between LOW HIGH ROW
+is_between() {
+    awk -v figure="$(cell "$3")" "BEGIN { exit !(figure != \"\" && figure >= $1 && figure <= $2) }" ||
+        fail "the row '$3' has '$(cell "$3")', which is not between $1 and $2"
+}
+
+step "The rows of hot values have figures that are possible"
+is_between 1 10000 '1 node: reads/s, 1 × 16 MiB, 200 clients'
+is_between 16 1200 '1 node: peak memory in MiB, 1 × 16 MiB, 200 clients'
+is_between 16 1200 '5 nodes: peak memory in MiB, 1 × 16 MiB, 200 clients'
+is_between 0 0 '1 node: errors, 1 × 1 MiB, 8 clients'
+is_between 0 0 '5 nodes: errors, 1 × 1 KiB, 60 clients'
+is_between 0 200 '5 nodes: errors, 1 × 16 MiB, 200 clients at 2 MB/s'
+is_between 0.01 6000 '5 nodes: longest read of 1 KiB meanwhile in ms'
+is_between 0.01 6000 '5 nodes: longest read of 1 MiB meanwhile in ms'
+
+# This wrk notes each server that it loads, and whether that has the value. With
+# LOSE_KEY, it first deletes the value, so that estoraje responds with 404.
+cat >/run/spy <<END
+#!/bin/bash
+url=\${*: -1}
+node=node\$((\${url##*:} - 21000))
+[ -z "\${LOSE_KEY-}" ] || curl -s -o /dev/null -X DELETE "\$url/bench-00000001"
+echo "\$node \$(curl -s "\$url/_nodes/bench-00000001" | grep -cw "\$node")" >>/run/loaded
+exec '$(command -v wrk)' "\$@"
+END
+install /run/spy /run/bin/wrk
+
+step "READS chooses a load, whose columns are for a node without a copy and one with"
+run sh -c 'make -s bench CASES=remote READS=101/300K >/run/table'
+run grep -F '| without a copy | with a copy |' /run/table
+run prints '0 1 0 1' sh -c "cut -d ' ' -f 2 /run/loaded | xargs"
+is_between 0 0 '5 nodes: errors, 1 × 300 KiB, 101 clients at 2 MB/s'
+is_between 0 0 '5 nodes: errors of other keys meanwhile'
+is_between 0.01 100 '5 nodes: 304 on 300 KiB without a copy in ms'
+run sh -c 'make bench CASES=hot READS=8x1M 2>&1 | grep "must be CLIENTS/SIZE"'
+
+step "Failed reads are counted, and a wrong value ends the benchmark"
+run sh -c '! LOSE_KEY=1 make -s bench CASES=hot READS=3/100 >/run/log 2>&1'
+run grep 'reads/s, 1 × 100 bytes, 3 clients: estoraje: 0$' /run/log
+run grep 'errors, 1 × 100 bytes, 3 clients: estoraje: [1-9]' /run/log
+run grep 'node 1 has sent wrong values' /run/log
+rm /run/bin/wrk
 
 step "Without root, the case volumes says why it cannot run"
 run prints 'cannot create a slow disk: only root may mount one' \
@@ -35,7 +83,7 @@ run prints 'cannot create a slow disk: only root may mount one' \
 
 step "The benchmark names a full disk"
 mkdir /run/small && mount -t tmpfs -o size=200m none /run/small
-run sh -c 'make bench CASES=large DIR=/run/small 2>&1 | grep "disk of /run/small is full"'
+run sh -c 'make bench CASES=hot READS=8/16M/8 DIR=/run/small 2>&1 | grep "disk of /run/small is full"'
 
 step "The benchmark fails if etcd responds to gRPC with errors, which have status 200"
 cat >/run/h2load <<END
@@ -43,7 +91,7 @@ cat >/run/h2load <<END
 exec '$(command -v h2load)' "\${@/%\$BROKEN_METHOD/Unknown}"
 END
 install /run/h2load /run/bin
-export CASES=large
+export CASES=requests
 run sh -c 'BROKEN_METHOD=Range make bench 2>&1 | grep "has sent only 0 bytes"'
 run sh -c 'BROKEN_METHOD=Put make bench 2>&1 | grep "has stored only 0 of"'
 run all_have_stopped
