@@ -459,7 +459,7 @@ TEST_CASE(export_needs_no_more_memory_if_values_grow) {
     fclose(exporter);
 }
 
-enum { SLOW_CLIENTS = 26 };
+enum { SLOW_CLIENTS = 27 };
 
 /* Let slow readers take all memory for downloads. Each gets another version of
  * the key "large", which in the end has a version that nobody has read. */

@@ -27,6 +27,7 @@ delete() { status -X DELETE --request-target "$1" $balancer; }
 for target in /_nodes/delete/.. /%5fnodes%2fdelete/x "http://$balancer/_nodes/delete/x"; do
     run prints 403 delete "$target"
 done
+run sh -c "curl -si -X DELETE $balancer/_nodes/delete/x | grep '^date: .* GMT.$'"
 run prints 400 delete x:http://x/_nodes/delete/x
 for target in /_NODES/delete/x /x/../_nodes/delete/x; do run prints 200 delete $target; done
 
