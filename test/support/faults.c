@@ -29,8 +29,11 @@
  *                      as FreeBSD does once root has used some of its reserve
  *     windows-drive    fstat() fails with ENOENT for a descriptor that was open
  *                      while its file was renamed, as under /mnt/c in WSL 2
+ *     stalled-values   a socket takes nothing while over 1 MiB waits for it, so
+ *                      large values stall, and other messages pass
  *     starved          each poll() returns 300 ms late
  *     wrong-clock      the time of day is two minutes ahead
+ *     fast-clock       it is 45 seconds ahead, which the other nodes tolerate
  *     stopped-clock    the monotonic clock stands still, so nothing times out
  *                      without pass_time(); switch this on only before the
  *                      node starts
@@ -49,10 +52,10 @@
  * If $ADDRESSES is set, each hostname resolves to the addresses in that list,
  * which are separated by commas.
  *
- * A call that hangs creates the file $FAULTS.NAME.met. If $KILL_AT is N, the
- * node gets SIGKILL just before its Nth write, sync, rename or unlink. Calls
- * do not count while the fault uncounted-steps is on. If $UNREADABLE is set,
- * the first read that finds this text fails with EIO.
+ * A call that hangs or stalls creates the file $FAULTS.NAME.met. If $KILL_AT is
+ * N, the node gets SIGKILL just before its Nth write, sync, rename or unlink.
+ * Calls do not count while the fault uncounted-steps is on. If $UNREADABLE is
+ * set, the first read that finds this text fails with EIO.
  *
  * No read from offset 0 fails or hangs. A node reads the headers of its logs
  * every second, and would otherwise meet such a fault before a client does.
@@ -82,16 +85,19 @@
 #include <sys/socket.h>
 #include <sys/stat.h>
 #include <sys/statvfs.h>
+#include <sys/uio.h>
 #include <time.h>
 #include <unistd.h>
 
 #define SLOW_SECONDS  3
 #define BYTES_PER_US  20
 #define DAMAGE_OFFSET (5 << 20)
+#define FAST_SECONDS  45
 #define F_FULLFSYNC   51 /* This is its number on macOS. */
 #define HUGE_BYTES    (100 << 20)
 #define POLL_MAX      10240
 #define SHORT_BYTES   10
+#define STALLED_BYTES (1 << 20)
 #define STARVED_US    300000
 #define WRONG_SECONDS 120
 
@@ -109,13 +115,18 @@ static bool is_on(const char *fault) {
     return exists;
 }
 
-/* Wait while the fault is on, and let the test know. */
-static void hang_if(const char *fault) {
+/* Let the test know that a call has met the fault. */
+static void note_meeting(const char *fault) {
     char path[PATH_MAX];
 
     snprintf(path, sizeof path, "%s.%s.met", getenv("FAULTS"), fault);
+    close(creat(path, 0644));
+}
+
+/* Wait while the fault is on. */
+static void hang_if(const char *fault) {
     while (is_on(fault)) {
-        close(creat(path, 0644));
+        note_meeting(fault);
         usleep(10000);
     }
 }
@@ -404,6 +415,8 @@ int clock_gettime(clockid_t id, struct timespec *now) {
     now->tv_sec += passed_seconds();
     if (id == CLOCK_REALTIME && is_on("wrong-clock"))
         now->tv_sec += WRONG_SECONDS;
+    if (id == CLOCK_REALTIME && is_on("fast-clock"))
+        now->tv_sec += FAST_SECONDS;
     if (id == CLOCK_MONOTONIC && is_on("stopped-clock"))
         *now = (struct timespec){.tv_sec = 1 + passed_seconds()};
     if (id == CLOCK_MONOTONIC && is_on("backward-clock"))
@@ -420,6 +433,19 @@ int setsockopt(int fd, int level, int name, const void *value, socklen_t len) {
     if (level == SOL_SOCKET && name == SO_SNDTIMEO)
         return 0;
     return REAL(setsockopt)(fd, level, name, value, len);
+}
+
+/* The node will try again at once, so a pause keeps it from spinning. */
+ssize_t writev(int fd, const struct iovec *parts, int count) {
+    size_t bytes = 0;
+
+    for (int i = 0; i < count; i++)
+        bytes += parts[i].iov_len;
+    if (bytes <= STALLED_BYTES || !is_on("stalled-values"))
+        return REAL(writev)(fd, parts, count);
+    note_meeting("stalled-values");
+    usleep(2000);
+    return failure(EAGAIN);
 }
 
 /* glibc frees the entries of a list one by one, so we may join lists. */

@@ -91,6 +91,14 @@ char *random_text(size_t count, size_t percent) {
     return string;
 }
 
+const char *large_value(int number) {
+    static const char *noise;
+
+    if (noise == NULL)
+        noise = random_text(16 * MIB, 100);
+    return noise + number;
+}
+
 bool is_one_line(const char *string) {
     const char *newline = strchr(string, '\n');
 
@@ -818,6 +826,23 @@ void expect_read(const struct node *node, const char *key, const char *value) {
     EXPECT(is_right, "GET %s on %s got %d \"%.200s\"", key, node->name,
            got.status, got.body);
     response_free(got);
+}
+
+void expect_body(struct response response, int status, const char *bytes,
+                 size_t len) {
+    EXPECT(response.status == status, "expected %d, but got:\n%s%.200s", status,
+           response.head, response.status >= 400 ? response.body : "");
+    assert_int_equal(response.len, len);
+    assert_true(memcmp(response.body, bytes, len) == 0);
+    response_free(response);
+}
+
+FILE *download_begin(const struct node *node, const char *key,
+                     const char *headers) {
+    FILE *connection = http_start(node, text("GET %s", key), headers, NULL);
+
+    EXPECT(http_has_input(connection, PATIENCE_MS), "GET %s still waits", key);
+    return connection;
 }
 
 char *key_in_log(int partition, int index) {

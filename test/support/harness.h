@@ -114,6 +114,10 @@ char *repeated(char byte, size_t count);
  * file system that compresses needs room only for those. */
 char *random_text(size_t count, size_t percent);
 
+/* Return a random string of 16 MiB less `number` bytes, which must not be
+ * freed. At any offset, the strings of two numbers have different contents. */
+const char *large_value(int number);
+
 /* Return whether a string is some text and then its only newline. */
 bool is_one_line(const char *string);
 
@@ -340,6 +344,15 @@ struct response http_expect(const struct node *node, const char *line,
  * deletes the key, and expect_read() wants 404. */
 void put(const struct node *node, const char *key, const char *value);
 void expect_read(const struct node *node, const char *key, const char *value);
+
+/* Expect a response to have this status and these bytes, and free it. */
+void expect_body(struct response response, int status, const char *bytes,
+                 size_t len);
+
+/* Send a GET, and return its connection once the response has begun. The client
+ * is a slow one if the value is more than the buffers of a socket hold. */
+FILE *download_begin(const struct node *node, const char *key,
+                     const char *headers);
 
 /* Return a partition's key with this index, counting from 0. */
 char *key_in_log(int partition, int index);
