@@ -14,11 +14,8 @@
 
 #define RECOVERY_MS 5000
 
-/* Have `clients` clients make `count` requests to node a, as http_many() does,
- * and return how many got 200. All others must get 503 or 504. */
-static int flood(const char *line, const char *body, int clients, int count) {
-    char *options = text("--parallel-max %d", clients);
-    char *statuses = http_many(a, line, options, body, count);
+/* Expect `count` statuses of 200, 503 or 504, and return how many are 200. */
+static int flood_judge(const char *statuses, int count) {
     int served = occurrences(statuses, "200");
     int shed = occurrences(statuses, "503") + occurrences(statuses, "504");
 
@@ -27,15 +24,35 @@ static int flood(const char *line, const char *body, int clients, int count) {
     return served;
 }
 
-/* Start four nodes and a load. Return a key with this value, which node a has
- * to fetch from other nodes. */
-static char *cluster_start_with(const char *value) {
-    cluster_start("abcd");
-    char *key = key_placed("", "a");
+/* Have `clients` clients make `count` requests to node a, as http_many() does,
+ * and return how many got 200. */
+static int flood(const char *line, const char *body, int clients, int count) {
+    char *options = text("--parallel-max %d", clients);
 
-    put(a, key, value);
+    return flood_judge(http_many(a, line, options, body, count), count);
+}
+
+/* Do the same with one client for each key, which reads that key. */
+static int flood_with_reads(char **keys, int count) {
+    char *options = text("--parallel-max %d", count);
+    char *list = keys[0] + strlen("/");
+
+    for (int i = 1; i < count; i++)
+        list = text("%s,%s", list, keys[i] + strlen("/"));
+    char *line = text("GET /{%s}?", list);
+    return flood_judge(http_many(a, line, options, NULL, 1), count);
+}
+
+/* Start four nodes and a load. Give `keys` so many keys with this value, which
+ * node a has to fetch from other nodes. The readers of one key would share its
+ * value, so only those of different keys can fill a node's memory. */
+static void cluster_start_with(const char *value, char **keys, int count) {
+    cluster_start("abcd");
+    for (int i = 0; i < count; i++) {
+        keys[i] = key_placed("", "a");
+        WAIT_UNTIL(http_status(a, text("PUT %s", keys[i]), value) == 200);
+    }
     load_start("abcd", FLOODED);
-    return key;
 }
 
 /* End the load that has run during a flood of so many clients. Then check the
@@ -64,10 +81,11 @@ static void flood_finish(size_t clients) {
 TEST_CASE(many_clients_transfer_the_largest_values) {
     enum { CLIENTS = 48 };
     char *value = repeated('v', 16 * MIB);
-    char *key = cluster_start_with(value);
+    char *keys[CLIENTS];
 
+    cluster_start_with(value, keys, CLIENTS);
     assert_true(flood("PUT /huge", value, CLIENTS, CLIENTS) > 0);
-    assert_true(flood(text("GET %s?", key), NULL, CLIENTS, CLIENTS) > 0);
+    assert_true(flood_with_reads(keys, CLIENTS) > 0);
     flood_finish(CLIENTS);
 }
 
@@ -99,26 +117,28 @@ TEST_CASE(cluster_heals_after_a_flood_on_slow_disks) {
     flood_finish(CLIENTS);
 }
 
-/* The uploaders are faster than the disk, and would take all memory that gets
- * free. The clock stands still, so we measure the readers' wait in uploads. A
- * disk of 60 MB/s takes 17 of them in the five seconds that a read may last. */
+/* The uploaders are faster than the disk, and keep their pool full. The readers
+ * need nearly all of the other pool. The clock stands still, so we measure
+ * their wait in uploads. A disk of 60 MB/s takes 17 of those in the five
+ * seconds that a read may last. */
 TEST_CASE(slow_readers_get_their_values_beside_a_flood_of_uploads) {
     enum { UPLOADERS = 48, READERS = 25, UPLOADS_MAX = 17 };
     struct node *node = node_run_without_timeouts("");
     char *value = repeated('v', 16 * MIB);
     FILE *readers[READERS];
 
-    put(node, "/large", value);
+    for (int i = 0; i < READERS; i++)
+        put(node, text("/large%d", i), value);
     file_write("value", value, strlen(value));
     node_fault(node, "slow-disk", true);
     for (int i = 0; i < UPLOADERS; i++)
         process_start("exec curl -s -T value '127.0.0.1:%d/flood/%d/[1-9]'",
                       node->port, i);
-    WAIT_UNTIL(node_metric(node, "keys") > 8);
+    WAIT_UNTIL(node_metric(node, "keys") >= READERS + 8);
 
     double keys_max = node_metric(node, "keys") + UPLOADS_MAX;
     for (int i = 0; i < READERS; i++)
-        readers[i] = http_start(node, "GET /large", "", NULL);
+        readers[i] = http_start(node, text("GET /large%d", i), "", NULL);
     for (int i = 0; i < READERS; i++) {
         while (!http_has_input(readers[i], 100))
             EXPECT(node_metric(node, "keys") < keys_max, "reader %d waits", i);
@@ -144,14 +164,16 @@ TEST_CASE(node_that_runs_out_of_memory_says_so) {
 
 /* ---- Clients that give up */
 
-/* Send a request on many connections, and reset them all a moment later. */
-static void requests_abandon(const char *request, int count, int patience_ms) {
+/* Send a request on each of `count` connections, and reset them all a moment
+ * later. */
+static void requests_abandon(char **requests, int count, int patience_ms) {
     struct linger reset = {.l_onoff = 1};
     FILE *clients[count];
 
     for (int i = 0; i < count; i++) {
         clients[i] = http_connect(a);
-        send(fileno(clients[i]), request, strlen(request), MSG_DONTWAIT);
+        send(fileno(clients[i]), requests[i], strlen(requests[i]),
+             MSG_DONTWAIT);
     }
     sleep_ms(patience_ms);
     for (int i = count - 1; i >= 0; i--) {
@@ -163,19 +185,22 @@ static void requests_abandon(const char *request, int count, int patience_ms) {
 }
 
 /* A client that has gone makes room for the next one, but the work that it has
- * caused must not pile up. */
+ * caused must not pile up. The values are more than a node's pool holds. */
 TEST_CASE(storm_of_retries_ends_with_its_cause) {
-    enum { CLIENTS = 400, ROUNDS = 4, PATIENCE_OF_CLIENTS_MS = 700 };
+    enum { CLIENTS = 400, KEYS = 40, ROUNDS = 4, PATIENCE_OF_CLIENTS_MS = 700 };
     const char *value = repeated('v', 400000);
-
-    char *key = cluster_start_with(repeated('v', 16 * MIB));
-    char *download = text("GET %s HTTP/1.0\r\n\r\n", key);
     char *upload = text("PUT /key HTTP/1.0\r\nContent-Length: %zu\r\n\r\n%s",
                         strlen(value), value);
+    char *keys[KEYS], *downloads[CLIENTS], *uploads[CLIENTS];
 
+    cluster_start_with(repeated('v', 16 * MIB), keys, KEYS);
+    for (int i = 0; i < CLIENTS; i++) {
+        downloads[i] = text("GET %s HTTP/1.0\r\n\r\n", keys[i % KEYS]);
+        uploads[i] = upload;
+    }
     for (int round = 0; round < ROUNDS; round++) {
-        requests_abandon(download, CLIENTS, PATIENCE_OF_CLIENTS_MS);
-        requests_abandon(upload, CLIENTS, PATIENCE_OF_CLIENTS_MS);
+        requests_abandon(downloads, CLIENTS, PATIENCE_OF_CLIENTS_MS);
+        requests_abandon(uploads, CLIENTS, PATIENCE_OF_CLIENTS_MS);
     }
     flood_finish(CLIENTS);
 }
@@ -185,8 +210,9 @@ TEST_CASE(storm_of_retries_ends_with_its_cause) {
 /* There are always more values for a than its links take at once. */
 TEST_CASE(crowd_of_readers_does_not_starve_writes) {
     enum { CLIENTS = 800 };
-    char *key = cluster_start_with(repeated('v', 65536));
+    char *key;
 
+    cluster_start_with(repeated('v', 65536), &key, 1);
     pid_t wrk = process_start("exec wrk -t1 -c%d -d60 --timeout 10"
                               " http://127.0.0.1:%d%s >wrk.log",
                               CLIENTS, a->port, key);

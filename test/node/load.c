@@ -3,6 +3,8 @@
  *
  * A node holds a value in memory while it travels. No number of clients may
  * make that memory grow without bound, or keep small values from being served.
+ * The readers of one key share its value, so here each reads a key of its own.
+ * sharing.c tests the readers of one key.
  */
 #include "../support/harness.h"
 
@@ -30,10 +32,7 @@ static int upload(const struct node *node, const char *line, size_t len) {
 
 /* Expect a response to have the first `len` bytes of the noise, and free it. */
 static void expect_noise(struct response response, size_t len) {
-    assert_int_equal(response.status, 200);
-    assert_int_equal(response.len, len);
-    assert_true(memcmp(response.body, noise, len) == 0);
-    response_free(response);
+    expect_body(response, 200, noise, len);
 }
 
 TEST_CASE(values_have_up_to_16_mib) {
@@ -144,12 +143,42 @@ TEST_CASE(upload_may_wait_for_its_turn_while_other_requests_pass) {
 
 /* ---- Slow clients */
 
+/* Uploads and downloads each have a pool of 408 MiB. A value gets in while its
+ * pool has any room left, so a pool takes this many of the largest values. */
+#define POOL_VALUES 26
+
+#define NO_BUFFERS "large values fill this node's buffers; retry later\n"
+
 enum transfer { UPLOAD, CHUNKED_UPLOAD, DOWNLOAD, TRANSFERS };
 
-/* Return a client that has begun to transfer 16 MiB, and then pauses. */
-static FILE *transfer_begin(const struct node *node, enum transfer kind) {
-    if (kind == DOWNLOAD)
-        return http_start(node, "GET /large", "", NULL);
+/* Start a node that has so many of the largest values, and no timeouts. */
+static struct node *node_run_with_values(int count) {
+    struct node *node = node_run_without_timeouts("");
+
+    for (int i = 0; i < count; i++)
+        assert_int_equal(upload(node, text("PUT /large%d", i), VALUE_MAX), 200);
+    return node;
+}
+
+/* Return a client that has asked for one of those values, and reads nothing. */
+static FILE *reader_begin(const struct node *node, int number) {
+    return http_start(node, text("GET /large%d", number), "", NULL);
+}
+
+/* Begin a reader of each of the first `count` values. Return once the pool is
+ * full, and the node has the requests of the readers that have to wait. */
+static void readers_fill_pool(const struct node *node, FILE **readers,
+                              int count) {
+    for (int i = 0; i < count; i++) {
+        readers[i] = reader_begin(node, i);
+        if (i < POOL_VALUES)
+            assert_true(http_has_input(readers[i], PATIENCE_MS));
+        http_expect(node, "GET /_health", "", NULL, 200);
+    }
+}
+
+/* Return a client that has begun to upload 16 MiB, and then pauses. */
+static FILE *upload_begin(const struct node *node, enum transfer kind) {
     if (kind == UPLOAD)
         return http_start(node, "PUT /key", "Content-Length: 16777216\r\n",
                           NULL);
@@ -174,17 +203,17 @@ static void transfer_finish(FILE *client, enum transfer kind) {
  * whoever had to wait for one of these clients would wait for ever. */
 TEST_CASE(twenty_five_slow_transfers_hold_up_nobody) {
     enum { CLIENTS = 25, MIX = TRANSFERS };
-    struct node *node = node_run_without_timeouts("");
+    struct node *node = node_run_with_values(CLIENTS);
     enum transfer kinds[CLIENTS];
     FILE *clients[CLIENTS];
 
-    assert_int_equal(upload(node, "PUT /large", VALUE_MAX), 200);
     for (unsigned round = 0; round <= MIX; round++) {
         for (unsigned i = 0; i < CLIENTS; i++) {
             kinds[i] = round == MIX ? i % TRANSFERS : round;
-            clients[i] = transfer_begin(node, kinds[i]);
             if (kinds[i] == DOWNLOAD)
-                assert_true(http_has_input(clients[i], PATIENCE_MS));
+                clients[i] = download_begin(node, text("/large%u", i), "");
+            else
+                clients[i] = upload_begin(node, kinds[i]);
         }
         assert_int_equal(upload(node, "PUT /other", MIB), 200);
         expect_noise(http(node, "GET /other", "", NULL), MIB);
@@ -197,15 +226,12 @@ TEST_CASE(twenty_five_slow_transfers_hold_up_nobody) {
 /* The ranges add up to 320 MiB, and their values to twice as much. A smaller
  * range would vanish into the buffers of its socket. */
 TEST_CASE(slow_reader_of_a_range_holds_only_that_range) {
-    struct node *node = node_run_without_timeouts("");
     FILE *readers[40];
+    struct node *node = node_run_with_values(COUNT(readers));
 
-    assert_int_equal(upload(node, "PUT /large", VALUE_MAX), 200);
-    for (size_t i = 0; i < COUNT(readers); i++) {
-        readers[i] =
-            http_start(node, "GET /large", "Range: bytes=-8388608\r\n", NULL);
-        assert_true(http_has_input(readers[i], PATIENCE_MS));
-    }
+    for (size_t i = 0; i < COUNT(readers); i++)
+        readers[i] = download_begin(node, text("/large%zu", i),
+                                    "Range: bytes=-8388608\r\n");
     assert_int_equal(upload(node, "PUT /other", MIB), 200);
     assert_in_range(node_metric(node, "buffer_bytes"), 0, 400 * MIB);
 
@@ -217,79 +243,100 @@ TEST_CASE(slow_reader_of_a_range_holds_only_that_range) {
         fclose(readers[i]);
 }
 
-/* The readers want more memory than there is, so the last ones time out. */
+static void expect_no_buffers(FILE *reader) {
+    struct response refusal = http_receive(reader, false);
+
+    assert_int_equal(refusal.status, 503);
+    assert_string_equal(refusal.body, NO_BUFFERS);
+    assert_string_equal(response_header(refusal, "Retry-After"), "1");
+}
+
+/* The readers want more memory than there is, so the last ones are refused once
+ * they have waited for three seconds. */
 TEST_CASE(refusal_and_a_metric_name_the_buffers_that_slow_readers_fill) {
-    enum { READERS = 40, AT_ONCE = 32 };
-    struct node *node = node_run_without_timeouts("");
+    enum { READERS = POOL_VALUES + 8 };
+    struct node *node = node_run_with_values(READERS);
     FILE *readers[READERS];
 
-    assert_int_equal(upload(node, "PUT /large", VALUE_MAX), 200);
-    for (int i = 0; i < READERS; i++) {
-        readers[i] = transfer_begin(node, DOWNLOAD);
-        if (i < AT_ONCE)
-            assert_true(http_has_input(readers[i], PATIENCE_MS));
-    }
-    assert_in_range(node_metric(node, "buffer_bytes"), AT_ONCE * VALUE_MAX,
-                    1024 * MIB);
-    pass_time(10);
-    struct response refusal = http_receive(readers[READERS - 1], false);
-    assert_int_equal(refusal.status, 503);
-    assert_string_equal(refusal.body,
-                        "large values fill this node's buffers; retry later\n");
+    readers_fill_pool(node, readers, READERS);
+    assert_in_range(node_metric(node, "buffer_bytes"), POOL_VALUES * VALUE_MAX,
+                    (POOL_VALUES + 1) * VALUE_MAX);
+    pass_time(2);
+    for (int i = POOL_VALUES; i < READERS; i++)
+        assert_false(http_has_input(readers[i], 0));
+    pass_time(1);
+    for (int i = POOL_VALUES; i < READERS; i++)
+        expect_no_buffers(readers[i]);
 
     for (int i = 0; i < READERS; i++)
         fclose(readers[i]);
     WAIT_UNTIL(node_metric(node, "buffer_bytes") == 0);
 }
 
-/* The uploads take all the memory for transfers, so the readers keep the memory
- * for fetches. Eight uploads that then arrive must not wait for the slow ones,
- * and the room that they leave must go to the readers. */
-TEST_CASE(uploads_and_slow_readers_do_not_wait_for_each_other) {
-    struct node *node = node_run_without_timeouts("");
-    FILE *uploads[48], *readers[6];
+/* Each slow reader that leaves makes room for one more. The clock stands still,
+ * so the first reader that waits can be refused only because it has gone. */
+TEST_CASE(waiting_readers_take_turns_in_order_unless_their_clients_go) {
+    enum { READERS = POOL_VALUES + 4 };
+    struct node *node = node_run_with_values(READERS);
+    FILE *readers[READERS];
 
-    assert_int_equal(upload(node, "PUT /large", VALUE_MAX), 200);
-    for (size_t i = 0; i < COUNT(uploads); i++) {
-        uploads[i] = transfer_begin(node, UPLOAD);
-        http_expect(node, "GET /_health", "", NULL, 200);
-    }
-    for (size_t i = 0; i < COUNT(readers); i++) {
-        readers[i] = transfer_begin(node, DOWNLOAD);
-        assert_true(http_has_input(readers[i], PATIENCE_MS));
-    }
-    for (size_t i = 0; i < 8; i++)
-        transfer_finish(uploads[i], UPLOAD);
-    expect_noise(http(node, "GET /large", "", NULL), VALUE_MAX);
+    readers_fill_pool(node, readers, READERS);
+    shutdown(fileno(readers[POOL_VALUES]), SHUT_WR);
+    expect_no_buffers(readers[POOL_VALUES]);
 
-    for (size_t i = 8; i < COUNT(uploads); i++)
-        fclose(uploads[i]);
-    for (size_t i = 0; i < COUNT(readers); i++)
+    for (int next = POOL_VALUES + 1; next < READERS; next++) {
+        for (int i = next; i < READERS; i++)
+            assert_false(http_has_input(readers[i], 50));
+        fclose(readers[next - POOL_VALUES - 1]);
+        assert_true(http_has_input(readers[next], PATIENCE_MS));
+    }
+    expect_noise(http_receive(readers[READERS - 1], false), VALUE_MAX);
+    for (int i = READERS - POOL_VALUES - 1; i < READERS; i++)
         fclose(readers[i]);
 }
 
-/* The readers want more memory than there is. Whenever one has got its value,
- * it asks again. The upload must get through after a few of those turns, even
- * beside the write of a value that is almost large. */
+/* The uploads fill their pool, and more wait for it. The readers must get the
+ * whole of their own pool nevertheless. Eight uploads that then arrive must not
+ * wait for the slow clients of either kind. */
+TEST_CASE(uploads_and_slow_readers_do_not_wait_for_each_other) {
+    struct node *node = node_run_with_values(POOL_VALUES);
+    FILE *uploads[48], *readers[POOL_VALUES];
+
+    for (size_t i = 0; i < COUNT(uploads); i++) {
+        uploads[i] = upload_begin(node, UPLOAD);
+        http_expect(node, "GET /_health", "", NULL, 200);
+    }
+    readers_fill_pool(node, readers, POOL_VALUES);
+    for (size_t i = 0; i < 8; i++)
+        transfer_finish(uploads[i], UPLOAD);
+
+    /* The waiting uploads must not take the room that a reader leaves. */
+    transfer_finish(readers[0], DOWNLOAD);
+    expect_noise(http(node, "GET /key", "", NULL), VALUE_MAX);
+
+    for (size_t i = 8; i < COUNT(uploads); i++)
+        fclose(uploads[i]);
+    for (size_t i = 1; i < COUNT(readers); i++)
+        fclose(readers[i]);
+}
+
+/* The readers want more memory than their pool has. Whenever one has got its
+ * value, it asks again, so that pool stays full. The upload must get through
+ * meanwhile, even beside the write of a value that is almost large. */
 TEST_CASE(clients_that_keep_reading_do_not_lock_uploads_out) {
-    enum { READERS = 60, AT_ONCE = 32, TURNS_MAX = 10 };
-    struct node *node = node_run_without_timeouts("");
+    enum { TURNS_MAX = 10, READERS = POOL_VALUES + TURNS_MAX };
+    struct node *node = node_run_with_values(READERS);
     FILE *readers[READERS];
 
-    assert_int_equal(upload(node, "PUT /large", VALUE_MAX), 200);
     node_fault(node, "hanging-sync", true);
     http_start(node, "PUT /mid", "", repeated('v', 131000));
-    WAIT_UNTIL(node_metric(node, "keys") == 2);
-    for (int i = 0; i < READERS; i++) {
-        readers[i] = transfer_begin(node, DOWNLOAD);
-        if (i < AT_ONCE)
-            assert_true(http_has_input(readers[i], PATIENCE_MS));
-    }
+    WAIT_UNTIL(node_metric(node, "keys") == READERS + 1);
+    readers_fill_pool(node, readers, READERS);
     FILE *writer = http_start(node, "PUT /key", "", repeated('v', 300000));
-    for (int i = 0; node_metric(node, "keys") < 3; i++) {
+    for (int i = 0; node_metric(node, "keys") < READERS + 2; i++) {
         EXPECT(i < TURNS_MAX, "the upload is still waiting");
         expect_noise(http_receive(readers[i], false), VALUE_MAX);
-        http_send(readers[i], "GET /large", "", NULL, 0);
+        http_send(readers[i], text("GET /large%d", i), "", NULL, 0);
     }
     node_fault(node, "hanging-sync", false);
     assert_int_equal(http_finish(writer).status, 200);
@@ -324,8 +371,8 @@ TEST_CASE(waiting_upload_gets_503_if_its_client_goes_or_the_node_stops) {
     expect_read(node, "/refused", NULL);
 }
 
-/* The slow uploads take all the memory for transfers. More clients give up
- * behind them than the node has descriptors. */
+/* The slow uploads fill their pool. More clients give up behind them than the
+ * node has descriptors. */
 TEST_CASE(uploads_that_are_abandoned_while_they_wait_are_dropped) {
     struct node *node = node_new("a");
     FILE *uploads[40];
@@ -334,11 +381,11 @@ TEST_CASE(uploads_that_are_abandoned_while_they_wait_are_dropped) {
     node_fault(node, "stopped-clock", true);
     node_start(node);
     for (size_t i = 0; i < COUNT(uploads); i++) {
-        uploads[i] = transfer_begin(node, UPLOAD);
+        uploads[i] = upload_begin(node, UPLOAD);
         http_expect(node, "GET /_health", "", NULL, 200);
     }
     for (int i = 0; i < 600; i++) {
-        fclose(transfer_begin(node, UPLOAD));
+        fclose(upload_begin(node, UPLOAD));
         expect_read(node, "/absent", NULL);
     }
     for (size_t i = 0; i < COUNT(uploads); i++)
@@ -430,7 +477,7 @@ TEST_CASE(too_many_clients_do_no_harm) {
     WAIT_UNTIL(http_status(node, "GET /_health", NULL) == 200);
     http_send(early, "DELETE /key", "", NULL, 0);
 
-    /* The padding of all logs takes up to 8 MiB. */
+    /* Only a compaction can take the deleted value out of its log. */
     WAIT_UNTIL(shell("[ $(cat a/*.data | wc -c) -lt %zu ]", 9 * MIB) == 0);
 
     for (size_t i = 0; i < COUNT(clients); i++)
