@@ -6,14 +6,18 @@
  */
 #include "../support/harness.h"
 
+#include <time.h>
+
 /* In a table, TAG stands for the latest write's ETag, without its quotes. */
 #define ETAG                "\"TAG\""
 #define IF_MATCH(list)      "If-Match: " list "\r\n"
 #define IF_NONE_MATCH(list) "If-None-Match: " list "\r\n"
+#define IF_RANGE(tag)       "If-Range: " tag "\r\n"
 #define RANGE(range)        "Range: bytes=" range "\r\n"
 #define TYPE(type)          "Content-Type: " type "\r\n"
 #define TTL(seconds)        "TTL: " seconds "\r\n"
 #define COPY_SOURCE         "x-amz-copy-source: /bucket/other\r\n"
+#define DATE                "Fri, 01 Jan 2100 00:00:00 GMT"
 #define FORM                "application/x-www-form-urlencoded"
 
 /* This stands for the status of an error that may have any status. */
@@ -279,6 +283,58 @@ TEST_CASE(one_range_is_served_and_any_other_is_ignored) {
           {"GET /key", RANGE("-1"), 416});
 }
 
+/* A large value is judged by its first line alone, so this table runs twice.
+ * The value ends with "yz". */
+static void conditions_run(const char *value) {
+    STEPS({"GET /key", IF_MATCH("*"), 404},
+          {"GET /key", IF_MATCH("\"x\""), 404},
+          {"PUT /key", TTL("3600"), 200, value},
+          {"GET /key", IF_MATCH(ETAG), 200, value},
+          {"GET /key", IF_MATCH("*"), 200, value},
+          {"GET /key", IF_MATCH("\"x\" , " ETAG ",W/\"y\""), 200, value},
+          {"GET /key", IF_MATCH("\"x\"") IF_MATCH(ETAG), 200, value},
+          {"HEAD /key", IF_MATCH(ETAG), 200},
+          {"HEAD /key", IF_MATCH("\"x\""), 412},
+          {"GET /key", IF_MATCH("W/" ETAG), 412, NULL, "ETag"},
+          {"GET /key", IF_MATCH("\"x\", W/" ETAG), 412},
+          {"GET /key", IF_MATCH("TAG"), 412},
+          {"GET /key", IF_MATCH("\"*\""), 412},
+          {"GET /key", IF_MATCH(""), 412},
+
+          /* If-Match comes first, then If-None-Match, and then the range. */
+          {"GET /key", IF_MATCH("\"x\"") IF_NONE_MATCH(ETAG), 412},
+          {"GET /key", IF_MATCH("\"x\"") RANGE("99999999-"), 412},
+          {"GET /key", IF_MATCH("*") IF_NONE_MATCH(ETAG), 304},
+          {"GET /key", IF_MATCH(ETAG) RANGE("-2"), 206, "yz"},
+          {"GET /key", IF_NONE_MATCH(ETAG), 304, "", "\r\nTTL: 3"},
+          {"HEAD /key", IF_NONE_MATCH("*"), 304, "", "\r\nTTL: 3"},
+
+          /* If-Range takes one strong tag. Anything else gets the value. */
+          {"GET /key", RANGE("-2") IF_RANGE(ETAG), 206, "yz", "ETag: " ETAG},
+          {"GET /key", IF_RANGE(ETAG) RANGE("-2"), 206, "yz"},
+          {"GET /key", IF_RANGE(ETAG), 200, value},
+          {"GET /key", RANGE("-2") IF_RANGE("\"x\""), 200, value},
+          {"GET /key", RANGE("-2") IF_RANGE("W/" ETAG), 200, value},
+          {"GET /key", RANGE("-2") IF_RANGE("\"x\", " ETAG), 200, value},
+          {"GET /key", RANGE("-2") IF_RANGE(ETAG) IF_RANGE("\"x\""), 200, value},
+          {"GET /key", RANGE("-2") IF_RANGE("*"), 200, value},
+          {"GET /key", RANGE("-2") IF_RANGE(DATE), 200, value},
+          {"GET /key", RANGE("-2") IF_RANGE(""), 200, value},
+          {"GET /key", RANGE("99999999-") IF_RANGE(ETAG), 416},
+          {"GET /key", RANGE("99999999-") IF_RANGE("\"x\""), 200, value},
+          {"DELETE /key", "", 200},
+          {"GET /key", IF_MATCH(ETAG), 404},
+          {"GET /key", RANGE("-2") IF_RANGE(ETAG), 404});
+}
+
+TEST_CASE(read_of_a_small_value_follows_if_match_and_if_range) {
+    conditions_run("xyz");
+}
+
+TEST_CASE(read_of_a_large_value_follows_if_match_and_if_range) {
+    conditions_run(text("%syz", repeated('x', MIB)));
+}
+
 TEST_CASE(ttl_is_a_number_of_seconds) {
     STEPS({"PUT /key", TTL("0"), 400, "1"},
           {"PUT /key", TTL("-1"), 400, "1"},
@@ -391,6 +447,40 @@ TEST_CASE(etag_never_repeats_across_deletes_and_crashes) {
         if (i % 35 == 0)
             node_restart(node);
     }
+}
+
+/* Expect a response's Date to be the time of day, plus so many seconds. */
+static void expect_date(const struct node *node, const char *line,
+                        time_t ahead_seconds) {
+    const char *format = "%a, %d %b %Y %H:%M:%S GMT";
+    char *date = response_header(http(node, line, "", NULL), "Date");
+    struct tm parsed = {0};
+    char printed[64];
+
+    EXPECT(strptime(date, format, &parsed) != NULL, "%s got the date \"%s\"",
+           line, date);
+    time_t seconds = timegm(&parsed);
+    strftime(printed, sizeof printed, format, &parsed);
+    assert_string_equal(date, printed);
+
+    /* time() may be a moment behind the clock that the node reads. */
+    assert_in_range(seconds - ahead_seconds, time(NULL) - PATIENCE_MS / 1000,
+                    time(NULL) + 1);
+}
+
+TEST_CASE(every_response_has_the_date_in_gmt) {
+    const char *const lines[] = {"GET /key",    "HEAD /key",    "GET /absent",
+                                 "DELETE /old", "GET /%",       "GET /?list",
+                                 "PATCH /key",  "GET /_export", "GET /_health"};
+    struct node *node = node_new("a");
+
+    node->prefix = "env TZ=EAST-9";
+    node_start(node);
+    put(node, "/key", repeated('v', MIB));
+    for (size_t i = 0; i < COUNT(lines); i++)
+        expect_date(node, lines[i], 0);
+    node_fault(node, "wrong-clock", true);
+    expect_date(node, "GET /key", 120);
 }
 
 /* ---- Expiry */
@@ -554,6 +644,8 @@ TEST_CASE(metrics_describe_requests_for_keys_and_the_logs) {
         {"responses_total", ".*\"3xx\". 1"},
         {"responses_total", ".*\"4xx\". 2"},
         {"responses_total", ".*\"5xx\". 0"},
+        {"reads_total", ".result=\"hit\". 2"},
+        {"reads_total", ".result=\"miss\". 2"},
         {"request_seconds", "_bucket.le=\"0.0005\". [0-5]"},
         {"request_seconds", "_bucket.le=\"5\". 6"},
         {"request_seconds", "_bucket.le=\".Inf\". 6"},
@@ -568,6 +660,7 @@ TEST_CASE(metrics_describe_requests_for_keys_and_the_logs) {
         {"unavailable_partitions", " 0"},
         {"unreachable_nodes", " 0"},
         {"disk_full", " 0"},
+        {"disk_free_bytes", " [1-9][0-9]*"},
         {"corrupt_logs", " 0"},
         {"etcd_up", " [01]"},
         {"start_time_seconds", " [0-9.]+"},
@@ -588,6 +681,29 @@ TEST_CASE(metrics_describe_requests_for_keys_and_the_logs) {
                "there is no %s%s with a HELP", metrics[i][0], metrics[i][1]);
     MUST("! grep -Evx '# HELP .*|# TYPE [a-z_]+ (counter|gauge|histogram)|"
          "estoraje_[a-z_]+([{][a-z]+=\".*\"[}])? [0-9.]+' metrics.log");
+}
+
+/* Each read of a key that exists is a hit, whether or not it gets the value. */
+TEST_CASE(metrics_count_only_reads_of_keys_as_hits_and_misses) {
+    struct node *node = node_run("");
+
+    put(node, "/key", "value");
+    put(node, "/gone", NULL);
+    http_expect(node, "GET /key", "", NULL, 200);
+    http_expect(node, "HEAD /key", "", NULL, 200);
+    http_expect(node, "GET /key", RANGE("1-"), NULL, 206);
+    http_expect(node, "GET /key", IF_NONE_MATCH("*"), NULL, 304);
+    http_expect(node, "GET /key", IF_MATCH("\"x\""), NULL, 412);
+    http_expect(node, "GET /key", RANGE("9-"), NULL, 416);
+    http_expect(node, "GET /gone", "", NULL, 404);
+    http_expect(node, "HEAD /absent", "", NULL, 404);
+
+    http_expect(node, "GET /key", "Bad Header\r\n", NULL, 400);
+    http_expect(node, "GET /?list", "", NULL, 200);
+    http_expect(node, "GET /_export", "", NULL, 200);
+    http_expect(node, "DELETE /_nodes/delete/b", "", NULL, 404);
+    assert_int_equal(node_metric(node, "reads_total{result=\"hit\"}"), 6);
+    assert_int_equal(node_metric(node, "reads_total{result=\"miss\"}"), 2);
 }
 
 /* A 5xx raises an alert, which a client's mistake must not do. */

@@ -43,7 +43,19 @@
 #define VERSION "00060a0b0c0d0e01 a1a2a3a4a5a6a7a8"
 #define SIZE    "0000000000000055"
 
+/* The record of a large value has this first line, and then LARGE_LEN times v.
+ * Its HAVE has that line as its body. */
+#define LARGE_LINE                                                  \
+    "52807369 0004942f 00060a0b0c0d0e01-a1a2a3a4a5a6a7a8 f4865700 " \
+    "large text/plain\n"
+#define LARGE_LEN  300000
+#define LARGE_SIZE "000000000004942f"
+
 static struct node *a, *b;
+
+static char *large_record(void) {
+    return text(LARGE_LINE "%s\n", repeated('v', LARGE_LEN));
+}
 
 static unsigned checksum(const char *string) {
     return (uint32_t)ring_hash(0, string, strlen(string));
@@ -193,6 +205,24 @@ TEST_CASE(replica_writes_a_fixed_log) {
     assert_string_equal(file_read("a/id", NULL), "0aaaaaaaaaaaaaaa a");
 }
 
+/* The line is the same after a STORE, and after the node has read its log. */
+TEST_CASE(replica_sends_the_first_line_of_a_large_record_with_its_have) {
+    const char *have = "HAVE 1 0 0 0 " VERSION " " LARGE_SIZE " 0 0 "
+                       "000000000000004e 0000000001936bf2 large\n" LARGE_LINE;
+
+    member_create();
+    FILE *link = member_start_and_dial(view_text(12, ""));
+    SEND(link,
+         "STORE 1 %s 1 0 0 0 " LARGE_SIZE " 0 0 " LARGE_SIZE " 0 large\n%s",
+         wall_time(), large_record());
+    receive(link, have);
+
+    node_stop(a);
+    link = member_start_and_dial(view_text(12, ""));
+    SEND(link, "QUERY 1 %s 1 0 0 0 0 0 0 0 0 large\n", wall_time());
+    receive(link, have);
+}
+
 TEST_CASE(node_saves_a_fixed_view) {
     member_create();
     char *view = view_text(
@@ -249,6 +279,14 @@ static FILE *link_accept(int listener) {
     return link;
 }
 
+static FILE *lanes[2]; /* The links that node a has dialed. */
+
+/* Wait until node a sends something, and return the link that has it. */
+static FILE *lane_with_input(void) {
+    WAIT_UNTIL(http_has_input(lanes[0], 0) || http_has_input(lanes[1], 0));
+    return http_has_input(lanes[0], 0) ? lanes[0] : lanes[1];
+}
+
 /* Start node a, and send it a request. Return the link on which it turns to b.
  * The stopped clock keeps further pings and repairs off the links. */
 static FILE *coordinator_start(const char *request, FILE **client) {
@@ -256,11 +294,11 @@ static FILE *coordinator_start(const char *request, FILE **client) {
     int listener = port_listen(b->port);
     node_fault(a, "stopped-clock", true);
     node_spawn(a);
-    FILE *lanes[] = {link_accept(listener), link_accept(listener)};
+    lanes[0] = link_accept(listener);
+    lanes[1] = link_accept(listener);
 
     *client = http_start(a, request, "", NULL);
-    WAIT_UNTIL(http_has_input(lanes[0], 0) || http_has_input(lanes[1], 0));
-    return http_has_input(lanes[0], 0) ? lanes[0] : lanes[1];
+    return lane_with_input();
 }
 
 /* Node b is the only holder of VALUE. */
@@ -280,6 +318,67 @@ TEST_CASE(coordinator_sends_fixed_requests) {
     SEND(link, "HAVE %s 0 0 0 " VERSION " " SIZE " 0 0 0 0 x\n", id);
     receive(link, "STORE " ANY " " ANY " 1 0 0 0 " ANY " 0 0 " ANY " 0 x\n"
                   "???????? 00000041 " ANY "-" ANY " 00000001 x \n\n");
+}
+
+/* Expect a QUERY for the large record, and reply with this first line. */
+static void large_query_answer(FILE *link, const char *line) {
+    char *id = receive(link, "QUERY " ANY " " ANY " 1 0 0 0 0 0 0 0 0 large\n");
+
+    SEND(link, "HAVE %s 0 0 0 " VERSION " " LARGE_SIZE " 0 0 %s", id,
+         line[0] != '\0' ? with_body("large", line) : "0 0 large\n");
+}
+
+static void large_fetch_answer(void) {
+    FILE *link = lane_with_input();
+    char *id = receive(link, "FETCH " ANY " " ANY " 1 0 0 0 " LARGE_SIZE
+                             " 0 0 0 0 large\n");
+
+    SEND(link,
+         "RECORD %s 0 0 0 0 0 " LARGE_SIZE " 0 0 " LARGE_SIZE " 0 large\n%s",
+         id, large_record());
+}
+
+static void expect_large_head(FILE *client) {
+    struct response head = http_receive(client, true);
+
+    assert_int_equal(head.status, 200);
+    assert_string_equal(response_header(head, "Content-Length"), "300000");
+    assert_string_equal(response_header(head, "Content-Type"), "text/plain");
+    assert_string_equal(response_header(head, "ETag"),
+                        "\"00060a0b0c0d0e01-a1a2a3a4a5a6a7a8\"");
+    assert_string_not_equal(response_header(head, "TTL"), "");
+}
+
+/* Node b is the only holder at first, so a must write the record back to its
+ * own log. */
+TEST_CASE(head_fetches_a_large_record_to_write_it_back) {
+    FILE *client, *link = coordinator_start("HEAD /large", &client);
+
+    large_query_answer(link, LARGE_LINE);
+    large_fetch_answer();
+    expect_large_head(client);
+    assert_true(node_stores(a, "large text/plain"));
+}
+
+/* Version 5.10 sends such a HAVE. */
+TEST_CASE(head_takes_all_from_the_record_if_a_have_has_no_first_line) {
+    FILE *client, *link = coordinator_start("HEAD /large", &client);
+
+    large_query_answer(link, "");
+    large_fetch_answer();
+    expect_large_head(client);
+}
+
+/* Without the write-back, a later read could return an older value again. */
+TEST_CASE(read_of_an_expired_large_record_writes_it_back) {
+    FILE *client, *link = coordinator_start("GET /large", &client);
+    char *line = text("%s", LARGE_LINE);
+
+    *strstr(line, "f4865700") = '1'; /* This is a day in 1980. */
+    large_query_answer(link, line);
+    receive(lane_with_input(),
+            "FETCH " ANY " " ANY " 1 0 0 0 " LARGE_SIZE " 0 0 0 0 large\n");
+    assert_false(http_has_input(client, 0));
 }
 
 /* Expect a LIST for all partitions, and return its id. */
