@@ -40,6 +40,10 @@ static void choose_settings(bool is_calm) {
     tuning.journal_bytes = (uint64_t)PICK(2048, 4096, 16384);
     tuning.places_at_random = one_in(4);
 
+    /* A calm run promises its clients that they need not wait. */
+    tuning.pool_bytes = is_calm ? 0 : (uint64_t)PICK(0, 0, 800, 2000);
+    tuning.fetch_bytes = is_calm ? 0 : (uint64_t)PICK(0, 1, 1000);
+
     int max_skew = (int)PICK(0, 1, 25);
     FOR_EACH_MACHINE(m)
         m->skew = (random_below(2000 * max_skew + 1) - 1000 * max_skew) * MS;
@@ -133,7 +137,7 @@ static struct counter {
     long total;
 } * counters;
 
-#define COUNTERS_MAX 80
+#define COUNTERS_MAX 100
 
 /* Count an event, so that the report shows what the runs have covered. */
 void count_if(bool has_happened, const char *name) {
