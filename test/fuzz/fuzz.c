@@ -147,7 +147,8 @@ static const struct target {
                      RECORD(VERSION(8) " 00000000 x a/b\n" HUGE HUGE "\n"))
              MESSAGE("FETCH 5 " NOW " 0 0 0 0 0 0 0 x\n")
      CLIENT "HEAD /x" HTTP "\r\n"
-     REPLY MESSAGE("HAVE " OP_ID " 0 0 0 8 1 203e4 0 0 x\n")
+     REPLY MESSAGE("HAVE " OP_ID " 0 0 0 8 1 203e4 0 0 x\n"
+                   "0 203e4 8-1 0 x a/b\n")
      REPLY MESSAGE("PONG 0 " NOW " 0 0 0 0 0 0 40 \n" "0 203e4 ")
      GET("_nodes/x") GET("?list&sizes&after=a&limit=2")
      KEYS("w 1-1 0 1\nw more\n") KEYS("x 8-1 0 203a0\nz 1-1 1\n")

@@ -57,6 +57,7 @@ int fake_poll(struct pollfd *fds, nfds_t count, int timeout_ms);
 #define _exit(code)                       fake_exit(code)
 #define malloc(bytes)                     fake_keep(malloc(bytes))
 #define calloc(count, bytes)              fake_keep(calloc(count, bytes))
+#define strndup(text, len)                fake_keep(strndup(text, len))
 #define free(memory)                      fake_free(memory)
 #define open(...)                         fake_open(__VA_ARGS__)
 #define access(name, mode)                fake_access(name)
