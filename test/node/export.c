@@ -156,7 +156,7 @@ TEST_CASE(paths_of_exports_and_imports_are_not_keys) {
     put(node, "/_export/1", "1");
     put(node, "/_imports", "1");
 
-    /* A PUT of these keys is refused, but an earlier version allowed it. */
+    /* A PUT of these keys is refused, but an import may bring them. */
     expect_import(node,
                   FILE_OF(record("_import/1", "1"), record("/_nodes/x", "1")),
                   200, 2);

@@ -264,7 +264,7 @@ TEST_CASE(one_of_the_processes_that_start_together_gets_the_directory) {
     put(a, "/key", "1");
 }
 
-/* Node a has only the file to go by, and so do the versions before 5.8. */
+/* Node a has only the file to go by, and node b must respect that file. */
 TEST_CASE(file_lock_is_enough_where_a_directory_cannot_be_locked) {
     struct node *a = node_new("a"), *b = intruder_new("b");
 
