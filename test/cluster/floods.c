@@ -117,10 +117,10 @@ TEST_CASE(cluster_heals_after_a_flood_on_slow_disks) {
     flood_finish(CLIENTS);
 }
 
-/* The uploaders are faster than the disk, and keep their pool full. The readers
- * need nearly all of the other pool. The clock stands still, so we measure
- * their wait in uploads. A disk of 60 MB/s takes 17 of those in the five
- * seconds that a read may last. */
+/* The uploaders are faster than the disk, and would take all memory that gets
+ * free. The readers need more than the rest of the pool. The clock stands
+ * still, so we measure their wait in uploads. A disk of 60 MB/s takes 17 of
+ * those in the five seconds that a read may last. */
 TEST_CASE(slow_readers_get_their_values_beside_a_flood_of_uploads) {
     enum { UPLOADERS = 48, READERS = 25, UPLOADS_MAX = 17 };
     struct node *node = node_run_without_timeouts("");
@@ -185,7 +185,7 @@ static void requests_abandon(char **requests, int count, int patience_ms) {
 }
 
 /* A client that has gone makes room for the next one, but the work that it has
- * caused must not pile up. The values are more than a node's pool holds. */
+ * caused must not pile up. The values are more than downloads may hold. */
 TEST_CASE(storm_of_retries_ends_with_its_cause) {
     enum { CLIENTS = 400, KEYS = 40, ROUNDS = 4, PATIENCE_OF_CLIENTS_MS = 700 };
     const char *value = repeated('v', 400000);

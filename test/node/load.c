@@ -143,9 +143,11 @@ TEST_CASE(upload_may_wait_for_its_turn_while_other_requests_pass) {
 
 /* ---- Slow clients */
 
-/* Uploads and downloads each have a pool of 408 MiB. A value gets in while its
- * pool has any room left, so a pool takes this many of the largest values. */
-#define POOL_VALUES 26
+/* Large values have a pool of 720 MiB, of which uploads and downloads may each
+ * take 408 MiB. A value gets in while any room is left. So these are how many
+ * of the largest values get into the pool, and how many of one kind. */
+#define POOL_VALUES 45
+#define KIND_VALUES 26
 
 #define NO_BUFFERS "large values fill this node's buffers; retry later\n"
 
@@ -165,13 +167,13 @@ static FILE *reader_begin(const struct node *node, int number) {
     return http_start(node, text("GET /large%d", number), "", NULL);
 }
 
-/* Begin a reader of each of the first `count` values. Return once the pool is
- * full, and the node has the requests of the readers that have to wait. */
-static void readers_fill_pool(const struct node *node, FILE **readers,
-                              int count) {
+/* Begin a reader of each of the first `count` values. Return once downloads
+ * have all their memory, and the node has the requests that have to wait. */
+static void readers_fill_memory(const struct node *node, FILE **readers,
+                                int count) {
     for (int i = 0; i < count; i++) {
         readers[i] = reader_begin(node, i);
-        if (i < POOL_VALUES)
+        if (i < KIND_VALUES)
             assert_true(http_has_input(readers[i], PATIENCE_MS));
         http_expect(node, "GET /_health", "", NULL, 200);
     }
@@ -254,18 +256,18 @@ static void expect_no_buffers(FILE *reader) {
 /* The readers want more memory than there is, so the last ones are refused once
  * they have waited for three seconds. */
 TEST_CASE(refusal_and_a_metric_name_the_buffers_that_slow_readers_fill) {
-    enum { READERS = POOL_VALUES + 8 };
+    enum { READERS = KIND_VALUES + 8 };
     struct node *node = node_run_with_values(READERS);
     FILE *readers[READERS];
 
-    readers_fill_pool(node, readers, READERS);
-    assert_in_range(node_metric(node, "buffer_bytes"), POOL_VALUES * VALUE_MAX,
-                    (POOL_VALUES + 1) * VALUE_MAX);
+    readers_fill_memory(node, readers, READERS);
+    assert_in_range(node_metric(node, "buffer_bytes"), KIND_VALUES * VALUE_MAX,
+                    (KIND_VALUES + 1) * VALUE_MAX);
     pass_time(2);
-    for (int i = POOL_VALUES; i < READERS; i++)
+    for (int i = KIND_VALUES; i < READERS; i++)
         assert_false(http_has_input(readers[i], 0));
     pass_time(1);
-    for (int i = POOL_VALUES; i < READERS; i++)
+    for (int i = KIND_VALUES; i < READERS; i++)
         expect_no_buffers(readers[i]);
 
     for (int i = 0; i < READERS; i++)
@@ -276,62 +278,70 @@ TEST_CASE(refusal_and_a_metric_name_the_buffers_that_slow_readers_fill) {
 /* Each slow reader that leaves makes room for one more. The clock stands still,
  * so the first reader that waits can be refused only because it has gone. */
 TEST_CASE(waiting_readers_take_turns_in_order_unless_their_clients_go) {
-    enum { READERS = POOL_VALUES + 4 };
+    enum { READERS = KIND_VALUES + 4 };
     struct node *node = node_run_with_values(READERS);
     FILE *readers[READERS];
 
-    readers_fill_pool(node, readers, READERS);
-    shutdown(fileno(readers[POOL_VALUES]), SHUT_WR);
-    expect_no_buffers(readers[POOL_VALUES]);
+    readers_fill_memory(node, readers, READERS);
+    shutdown(fileno(readers[KIND_VALUES]), SHUT_WR);
+    expect_no_buffers(readers[KIND_VALUES]);
 
-    for (int next = POOL_VALUES + 1; next < READERS; next++) {
+    for (int next = KIND_VALUES + 1; next < READERS; next++) {
         for (int i = next; i < READERS; i++)
             assert_false(http_has_input(readers[i], 50));
-        fclose(readers[next - POOL_VALUES - 1]);
+        fclose(readers[next - KIND_VALUES - 1]);
         assert_true(http_has_input(readers[next], PATIENCE_MS));
     }
     expect_noise(http_receive(readers[READERS - 1], false), VALUE_MAX);
-    for (int i = READERS - POOL_VALUES - 1; i < READERS; i++)
+    for (int i = READERS - KIND_VALUES - 1; i < READERS; i++)
         fclose(readers[i]);
 }
 
-/* The uploads fill their pool, and more wait for it. The readers must get the
- * whole of their own pool nevertheless. Eight uploads that then arrive must not
- * wait for the slow clients of either kind. */
+/* The uploads take all the memory that they may, and more wait for it. The
+ * readers get the rest of the pool, which is too little for the last six. Eight
+ * uploads that then arrive must not wait for the slow clients, and the room
+ * that they leave must go to those readers. */
 TEST_CASE(uploads_and_slow_readers_do_not_wait_for_each_other) {
-    struct node *node = node_run_with_values(POOL_VALUES);
-    FILE *uploads[48], *readers[POOL_VALUES];
+    enum { AT_ONCE = POOL_VALUES - KIND_VALUES, READERS = AT_ONCE + 6 };
+    struct node *node = node_run_with_values(READERS);
+    FILE *uploads[48], *readers[READERS];
 
     for (size_t i = 0; i < COUNT(uploads); i++) {
         uploads[i] = upload_begin(node, UPLOAD);
         http_expect(node, "GET /_health", "", NULL, 200);
     }
-    readers_fill_pool(node, readers, POOL_VALUES);
+    for (int i = 0; i < READERS; i++) {
+        readers[i] = reader_begin(node, i);
+        if (i < AT_ONCE)
+            assert_true(http_has_input(readers[i], PATIENCE_MS));
+    }
+    assert_in_range(node_metric(node, "buffer_bytes"), 0,
+                    POOL_VALUES * VALUE_MAX + MIB);
+
     for (size_t i = 0; i < 8; i++)
         transfer_finish(uploads[i], UPLOAD);
-
-    /* The waiting uploads must not take the room that a reader leaves. */
-    transfer_finish(readers[0], DOWNLOAD);
-    expect_noise(http(node, "GET /key", "", NULL), VALUE_MAX);
+    for (int i = 0; i < READERS; i++)
+        assert_true(http_has_input(readers[i], PATIENCE_MS));
+    transfer_finish(readers[READERS - 1], DOWNLOAD);
 
     for (size_t i = 8; i < COUNT(uploads); i++)
         fclose(uploads[i]);
-    for (size_t i = 1; i < COUNT(readers); i++)
+    for (int i = 0; i < READERS - 1; i++)
         fclose(readers[i]);
 }
 
-/* The readers want more memory than their pool has. Whenever one has got its
- * value, it asks again, so that pool stays full. The upload must get through
- * meanwhile, even beside the write of a value that is almost large. */
+/* The readers want more memory than downloads may have. Whenever one has got
+ * its value, it asks again, so none of that gets free. The upload must get
+ * through meanwhile, even beside the write of a value that is almost large. */
 TEST_CASE(clients_that_keep_reading_do_not_lock_uploads_out) {
-    enum { TURNS_MAX = 10, READERS = POOL_VALUES + TURNS_MAX };
+    enum { TURNS_MAX = 10, READERS = KIND_VALUES + TURNS_MAX };
     struct node *node = node_run_with_values(READERS);
     FILE *readers[READERS];
 
     node_fault(node, "hanging-sync", true);
     http_start(node, "PUT /mid", "", repeated('v', 131000));
     WAIT_UNTIL(node_metric(node, "keys") == READERS + 1);
-    readers_fill_pool(node, readers, READERS);
+    readers_fill_memory(node, readers, READERS);
     FILE *writer = http_start(node, "PUT /key", "", repeated('v', 300000));
     for (int i = 0; node_metric(node, "keys") < READERS + 2; i++) {
         EXPECT(i < TURNS_MAX, "the upload is still waiting");
@@ -371,8 +381,8 @@ TEST_CASE(waiting_upload_gets_503_if_its_client_goes_or_the_node_stops) {
     expect_read(node, "/refused", NULL);
 }
 
-/* The slow uploads fill their pool. More clients give up behind them than the
- * node has descriptors. */
+/* The slow uploads take all the memory for uploads. More clients give up behind
+ * them than the node has descriptors. */
 TEST_CASE(uploads_that_are_abandoned_while_they_wait_are_dropped) {
     struct node *node = node_new("a");
     FILE *uploads[40];

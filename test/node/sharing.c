@@ -123,8 +123,8 @@ TEST_CASE(crowd_beside_24_slow_values_holds_up_nobody) {
     expect_values_in_memory(node, OTHERS + 1);
     expect_large_values_to_pass(node);
 
-    /* One more value fills the pool. A version that is in memory needs no room,
-     * and copies of the ranges would need more than their value does. */
+    /* One more value takes the last memory for downloads. A version that is in
+     * memory needs no room, and copies of the ranges would only need more. */
     others[LAST] = reader_of_value(node, LAST);
     reader_finish(reader_of_value(node, 0));
     expect_values_in_memory(node, LAST + 1);

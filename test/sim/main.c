@@ -41,7 +41,7 @@ static void choose_settings(bool is_calm) {
     tuning.places_at_random = one_in(4);
 
     /* A calm run promises its clients that they need not wait. */
-    tuning.pool_bytes = is_calm ? 0 : (uint64_t)PICK(0, 0, 800, 2000);
+    tuning.kind_bytes = is_calm ? 0 : (uint64_t)PICK(0, 0, 800, 2000);
     tuning.fetch_bytes = is_calm ? 0 : (uint64_t)PICK(0, 1, 1000);
 
     int max_skew = (int)PICK(0, 1, 25);
