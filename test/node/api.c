@@ -316,7 +316,7 @@ static void conditions_run(const char *value) {
           {"GET /key", RANGE("-2") IF_RANGE("\"x\""), 200, value},
           {"GET /key", RANGE("-2") IF_RANGE("W/" ETAG), 200, value},
           {"GET /key", RANGE("-2") IF_RANGE("\"x\", " ETAG), 200, value},
-          {"GET /key", RANGE("-2") IF_RANGE(ETAG) IF_RANGE("\"x\""), 200, value},
+          {"GET /key", RANGE("-2") IF_RANGE(ETAG) IF_RANGE("x"), 200, value},
           {"GET /key", RANGE("-2") IF_RANGE("*"), 200, value},
           {"GET /key", RANGE("-2") IF_RANGE(DATE), 200, value},
           {"GET /key", RANGE("-2") IF_RANGE(""), 200, value},
