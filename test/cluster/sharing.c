@@ -16,7 +16,7 @@
 
 /* Return a value of VALUE_BYTES. Each number has another. */
 static char *value_of(int number) {
-    return strndup(large_value(number), VALUE_BYTES);
+    return text("%.*s", (int)VALUE_BYTES, large_value(number));
 }
 
 static double live_bytes(char name) {
@@ -167,7 +167,7 @@ TEST_CASE(readers_get_the_older_value_if_the_only_holder_is_killed) {
 
     node_fault(b, "stalled-values", true);
     http_start(b, text("PUT %s", key), "",
-               strndup(large_value(1), 2 * VALUE_BYTES));
+               text("%s%s", value_of(1), value_of(2)));
     WAIT_UNTIL(live_bytes('b') >= 2 * VALUE_BYTES);
     kill(d->pid, SIGSTOP);
     readers_begin(readers, key);
