@@ -144,10 +144,11 @@ TEST_CASE(upload_may_wait_for_its_turn_while_other_requests_pass) {
 /* ---- Slow clients */
 
 /* Large values have a pool of 720 MiB, of which uploads and downloads may each
- * take 408 MiB. A value gets in while any room is left. So these are how many
- * of the largest values get into the pool, and how many of one kind. */
-#define POOL_VALUES 45
-#define KIND_VALUES 26
+ * take 424 MiB. Uploads also wait while 560 MiB are in use. A value gets in
+ * while any room is left. So this many of the largest values get in. */
+#define POOL_VALUES        45
+#define KIND_VALUES        27
+#define UPLOAD_POOL_VALUES 35
 
 #define NO_BUFFERS "large values fill this node's buffers; retry later\n"
 
@@ -275,8 +276,8 @@ TEST_CASE(refusal_and_a_metric_name_the_buffers_that_slow_readers_fill) {
     WAIT_UNTIL(node_metric(node, "buffer_bytes") == 0);
 }
 
-/* Each slow reader that leaves makes room for one more. The clock stands still,
- * so the first reader that waits can be refused only because it has gone. */
+/* Each slow reader that leaves makes room for one more. The first reader that
+ * waits ends its side of the connection, and so gets only a second. */
 TEST_CASE(waiting_readers_take_turns_in_order_unless_their_clients_go) {
     enum { READERS = KIND_VALUES + 4 };
     struct node *node = node_run_with_values(READERS);
@@ -284,6 +285,8 @@ TEST_CASE(waiting_readers_take_turns_in_order_unless_their_clients_go) {
 
     readers_fill_memory(node, readers, READERS);
     shutdown(fileno(readers[KIND_VALUES]), SHUT_WR);
+    assert_false(http_has_input(readers[KIND_VALUES], 300));
+    pass_time(1);
     expect_no_buffers(readers[KIND_VALUES]);
 
     for (int next = KIND_VALUES + 1; next < READERS; next++) {
@@ -294,6 +297,27 @@ TEST_CASE(waiting_readers_take_turns_in_order_unless_their_clients_go) {
     }
     expect_noise(http_receive(readers[READERS - 1], false), VALUE_MAX);
     for (int i = READERS - KIND_VALUES - 1; i < READERS; i++)
+        fclose(readers[i]);
+}
+
+/* If the uploads took the rest of the pool, the holes that such a load leaves
+ * in the heap could bring a node above 1 GiB. */
+TEST_CASE(uploads_take_less_memory_beside_slow_readers) {
+    struct node *node = node_run_with_values(KIND_VALUES);
+    FILE *uploads[20], *readers[KIND_VALUES];
+
+    readers_fill_memory(node, readers, KIND_VALUES);
+    for (size_t i = 0; i < COUNT(uploads); i++) {
+        uploads[i] = upload_begin(node, UPLOAD);
+        http_expect(node, "GET /_health", "", NULL, 200);
+    }
+    assert_int_equal((size_t)node_metric(node, "buffer_bytes") / VALUE_MAX,
+                     UPLOAD_POOL_VALUES);
+    transfer_finish(uploads[0], UPLOAD);
+
+    for (size_t i = 1; i < COUNT(uploads); i++)
+        fclose(uploads[i]);
+    for (int i = 0; i < KIND_VALUES; i++)
         fclose(readers[i]);
 }
 

@@ -113,7 +113,7 @@ TEST_CASE(slow_readers_of_one_version_count_once) {
 }
 
 TEST_CASE(crowd_beside_24_slow_values_holds_up_nobody) {
-    enum { OTHERS = 24, LAST = OTHERS + 1 };
+    enum { OTHERS = 24, LAST = OTHERS + 2 };
     struct node *node = node_run_with_values(LAST + 1);
     struct reader crowd[CROWD], others[LAST + 1];
 
@@ -123,14 +123,37 @@ TEST_CASE(crowd_beside_24_slow_values_holds_up_nobody) {
     expect_values_in_memory(node, OTHERS + 1);
     expect_large_values_to_pass(node);
 
-    /* One more value takes the last memory for downloads. A version that is in
+    /* Two more values take the last memory for downloads. A version that is in
      * memory needs no room, and copies of the ranges would only need more. */
-    others[LAST] = reader_of_value(node, LAST);
+    for (int i = OTHERS + 1; i <= LAST; i++)
+        others[i] = reader_of_value(node, i);
     reader_finish(reader_of_value(node, 0));
     expect_values_in_memory(node, LAST + 1);
 
     crowd_finish(crowd);
     for (int i = 1; i <= LAST; i++)
+        fclose(others[i].connection);
+}
+
+/* Memory is short whenever value 0 is in it. The first reader's range is then
+ * copied, but the readers that follow must share the value. */
+TEST_CASE(crowd_that_resumes_one_by_one_shares_its_value) {
+    enum { OTHERS = 26, RESUMERS = 20 };
+    struct node *node = node_run_with_values(OTHERS + 1);
+    struct reader resumers[RESUMERS], others[OTHERS];
+
+    for (int i = 0; i < OTHERS; i++)
+        others[i] = reader_of_value(node, i + 1);
+    for (int i = 0; i < RESUMERS; i++) {
+        resumers[i] = reader_of_range(node, 0, MIB, 15 * MIB);
+        http_expect(node, "GET /_health", "", NULL, 200);
+    }
+    assert_in_range(node_metric(node, "buffer_bytes"), 0,
+                    (OTHERS + 2) * VALUE_MAX);
+
+    for (int i = 0; i < RESUMERS; i++)
+        reader_finish(resumers[i]);
+    for (int i = 0; i < OTHERS; i++)
         fclose(others[i].connection);
 }
 
