@@ -354,6 +354,36 @@ TEST_CASE(uploads_and_slow_readers_do_not_wait_for_each_other) {
         fclose(readers[i]);
 }
 
+/* The longest key and type make the largest record that such a value can have.
+ * Nothing times out, so a request that needed the pool would wait for ever. */
+TEST_CASE(value_of_64_kib_passes_while_the_pool_is_full) {
+    struct node *node = node_run_with_values(KIND_VALUES);
+    const char *value = repeated('v', 64 * KIB);
+    char *key = text("/%s", repeated('k', 1024));
+    char *type = text("Content-Type: a/%s\r\n", repeated('b', 253));
+    FILE *uploads[20], *readers[KIND_VALUES];
+
+    readers_fill_memory(node, readers, KIND_VALUES);
+    for (size_t i = 0; i < COUNT(uploads); i++) {
+        uploads[i] = upload_begin(node, UPLOAD);
+        http_expect(node, "GET /_health", "", NULL, 200);
+    }
+
+    http_expect(node, text("PUT %s", key), type, value, 200);
+    FILE *chunked =
+        http_start(node, text("PUT %s", key), text("%s" CHUNKED, type), NULL);
+    http_print(chunked, "10000\r\n");
+    assert_true(http_write(chunked, value, 64 * KIB));
+    http_print(chunked, "\r\n0\r\n\r\n");
+    assert_int_equal(http_finish(chunked).status, 200);
+    expect_read(node, key, value);
+
+    for (size_t i = 0; i < COUNT(uploads); i++)
+        fclose(uploads[i]);
+    for (int i = 0; i < KIND_VALUES; i++)
+        fclose(readers[i]);
+}
+
 /* The readers want more memory than downloads may have. Whenever one has got
  * its value, it asks again, so none of that gets free. The upload must get
  * through meanwhile, even beside the write of a value that is almost large. */
@@ -363,7 +393,7 @@ TEST_CASE(clients_that_keep_reading_do_not_lock_uploads_out) {
     FILE *readers[READERS];
 
     node_fault(node, "hanging-sync", true);
-    http_start(node, "PUT /mid", "", repeated('v', 131000));
+    http_start(node, "PUT /mid", "", repeated('v', 67400));
     WAIT_UNTIL(node_metric(node, "keys") == READERS + 1);
     readers_fill_memory(node, readers, READERS);
     FILE *writer = http_start(node, "PUT /key", "", repeated('v', 300000));
@@ -434,7 +464,8 @@ TEST_CASE(slow_uploads_of_almost_large_values_hold_up_no_read) {
     assert_int_equal(upload(node, "PUT /large", MIB), 200);
     for (size_t i = 0; i < COUNT(uploads); i++)
         uploads[i] =
-            http_start(node, "PUT /key", "Content-Length: 131000\r\n", NULL);
+            http_start(node, "PUT /key", "Content-Length: 67400\r\n", NULL);
+    assert_int_equal(node_metric(node, "buffer_bytes"), 0);
     expect_noise(http(node, "GET /large", "", NULL), MIB);
     for (size_t i = 0; i < COUNT(uploads); i++)
         fclose(uploads[i]);

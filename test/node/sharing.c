@@ -112,6 +112,17 @@ TEST_CASE(slow_readers_of_one_version_count_once) {
     }
 }
 
+TEST_CASE(value_a_little_above_64_kib_is_shared_too) {
+    struct node *node = node_run_without_timeouts("");
+    char *value = random_text(70 * KIB, 1);
+
+    put(node, "/key", value);
+    size_t before = bytes_read(node);
+    for (int i = 0; i < CROWD; i++)
+        expect_read(node, "/key", value);
+    assert_in_range(bytes_read(node) - before, 0, NO_VALUE_BYTES);
+}
+
 TEST_CASE(crowd_beside_24_slow_values_holds_up_nobody) {
     enum { OTHERS = 24, LAST = OTHERS + 2 };
     struct node *node = node_run_with_values(LAST + 1);

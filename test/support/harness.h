@@ -40,6 +40,7 @@
 #include <cmocka.h>
 
 #define COUNT(array) (sizeof(array) / sizeof((array)[0]))
+#define KIB          ((size_t)1 << 10)
 #define MIB          ((size_t)1 << 20)
 
 /* A node creates its journal only if about 160 MiB are free. */
