@@ -111,7 +111,7 @@ run_nginx() {
 }
 
 case_hot() {
-    for kind in ${READS:-8/1M 256/1M 200/16M 8/1M/64}; do
+    for kind in ${READS:-8/1M 256/1M 200/16M 8/1M/64 500/60K}; do
         begin 1
         start_estoraje 1
         prepare_load "$kind"
