@@ -226,26 +226,6 @@ TEST_CASE(twenty_five_slow_transfers_hold_up_nobody) {
     }
 }
 
-/* The ranges add up to 320 MiB, and their values to twice as much. A smaller
- * range would vanish into the buffers of its socket. */
-TEST_CASE(slow_reader_of_a_range_holds_only_that_range) {
-    FILE *readers[40];
-    struct node *node = node_run_with_values(COUNT(readers));
-
-    for (size_t i = 0; i < COUNT(readers); i++)
-        readers[i] = download_begin(node, text("/large%zu", i),
-                                    "Range: bytes=-8388608\r\n");
-    assert_int_equal(upload(node, "PUT /other", MIB), 200);
-    assert_in_range(node_metric(node, "buffer_bytes"), 0, 400 * MIB);
-
-    struct response range = http_finish(readers[0]);
-    assert_int_equal(range.status, 206);
-    assert_int_equal(range.len, 8 * MIB);
-    assert_true(memcmp(range.body, noise + 8 * MIB, range.len) == 0);
-    for (size_t i = 1; i < COUNT(readers); i++)
-        fclose(readers[i]);
-}
-
 static void expect_no_buffers(FILE *reader) {
     struct response refusal = http_receive(reader, false);
 

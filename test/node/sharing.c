@@ -135,7 +135,7 @@ TEST_CASE(crowd_beside_24_slow_values_holds_up_nobody) {
     expect_large_values_to_pass(node);
 
     /* Two more values take the last memory for downloads. A version that is in
-     * memory needs no room, and copies of the ranges would only need more. */
+     * memory needs no room. */
     for (int i = OTHERS + 1; i <= LAST; i++)
         others[i] = reader_of_value(node, i);
     reader_finish(reader_of_value(node, 0));
@@ -146,8 +146,7 @@ TEST_CASE(crowd_beside_24_slow_values_holds_up_nobody) {
         fclose(others[i].connection);
 }
 
-/* Memory is short whenever value 0 is in it. The first reader's range is then
- * copied, but the readers that follow must share the value. */
+/* Memory is short whenever value 0 is in it, but its readers need no more. */
 TEST_CASE(crowd_that_resumes_one_by_one_shares_its_value) {
     enum { OTHERS = 26, RESUMERS = 20 };
     struct node *node = node_run_with_values(OTHERS + 1);
@@ -168,16 +167,15 @@ TEST_CASE(crowd_that_resumes_one_by_one_shares_its_value) {
         fclose(others[i].connection);
 }
 
-/* The values add up to 640 MiB, so the node must copy the ranges out of them.
- * By then, it has sent the first part of each range. */
-TEST_CASE(ranges_of_different_values_count_as_their_own_size) {
-    enum { VALUES = 40 };
+/* The ranges are more than the buffers of a socket hold. */
+TEST_CASE(range_holds_its_whole_value_until_it_is_sent) {
+    enum { VALUES = 5 };
     struct node *node = node_run_with_values(VALUES);
     struct reader readers[VALUES];
 
     for (int i = 0; i < VALUES; i++)
         readers[i] = reader_of_range(node, i, (size_t)i * 100001, 9 * MIB);
-    expect_large_values_to_pass(node);
+    expect_values_in_memory(node, VALUES);
 
     /* The connections stay open, and must still give their memory back. */
     for (int i = 0; i < VALUES; i++)
