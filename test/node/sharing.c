@@ -112,15 +112,19 @@ TEST_CASE(slow_readers_of_one_version_count_once) {
     }
 }
 
-TEST_CASE(value_a_little_above_64_kib_is_shared_too) {
+TEST_CASE(hot_value_of_any_size_is_read_only_once) {
+    const size_t sizes[] = {8 * KIB, 60 * KIB, 70 * KIB};
     struct node *node = node_run_without_timeouts("");
-    char *value = random_text(70 * KIB, 1);
 
-    put(node, "/key", value);
-    size_t before = bytes_read(node);
-    for (int i = 0; i < CROWD; i++)
-        expect_read(node, "/key", value);
-    assert_in_range(bytes_read(node) - before, 0, NO_VALUE_BYTES);
+    for (size_t i = 0; i < COUNT(sizes); i++) {
+        char *value = random_text(sizes[i], 1);
+
+        put(node, "/key", value);
+        size_t before = bytes_read(node);
+        for (int j = 0; j < CROWD; j++)
+            expect_read(node, "/key", value);
+        assert_in_range(bytes_read(node) - before, 0, NO_VALUE_BYTES);
+    }
 }
 
 TEST_CASE(crowd_beside_24_slow_values_holds_up_nobody) {
