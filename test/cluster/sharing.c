@@ -178,6 +178,25 @@ TEST_CASE(readers_get_the_older_value_if_the_only_holder_is_killed) {
     readers_finish(readers, value_of(0));
 }
 
+/* The slow readers take all of a's memory for downloads. Once b is down, only a
+ * can give c what it lacks. */
+TEST_CASE(slow_readers_do_not_hold_up_a_repair) {
+    FILE *readers[27];
+
+    cluster_start("abc");
+    node_kill(c);
+    for (size_t i = 0; i < COUNT(readers); i++)
+        WAIT_UNTIL(http_status(a, text("PUT /%zu", i), large_value(0)) == 200);
+    for (size_t i = 0; i < COUNT(readers); i++)
+        readers[i] = download_begin(a, text("/%zu", i), "");
+    node_kill(b);
+    node_start(c);
+    WAIT_UNTIL(live_bytes('c') >= VALUE_MAX);
+    assert_true(node_metric(a, "buffer_bytes") >= COUNT(readers) * VALUE_MAX);
+    for (size_t i = 0; i < COUNT(readers); i++)
+        fclose(readers[i]);
+}
+
 /* ---- Reads without a value */
 
 /* These requests need no value of a key that exists. */
