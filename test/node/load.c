@@ -128,12 +128,7 @@ TEST_CASE(upload_may_wait_for_its_turn_while_other_requests_pass) {
     expect_noise(http(node, "GET /small", "", NULL), 65536);
     expect_noise(http(node, "GET /large", "", NULL), MIB);
 
-    for (int round = 0; round < 4; round++, sent++) {
-        for (FILE **u = uploads; u <= last; u++)
-            http_write(*u, noise + sent, 1);
-        pass_time(30);
-    }
-
+    pass_time(30);
     for (FILE **u = uploads; u < last; u++)
         fclose(*u);
     assert_true(http_write(*last, noise + sent, VALUE_MAX - sent));
@@ -434,6 +429,32 @@ TEST_CASE(uploads_that_are_abandoned_while_they_wait_are_dropped) {
     }
     for (size_t i = 0; i < COUNT(uploads); i++)
         fclose(uploads[i]);
+}
+
+/* The last upload has sent more than the node reads while it waits. So the node
+ * could not see that its client has gone. */
+TEST_CASE(upload_gets_503_once_it_has_waited_for_a_minute) {
+    struct node *node = node_run_without_timeouts("");
+    FILE *uploads[KIND_VALUES];
+
+    for (size_t i = 0; i < COUNT(uploads); i++) {
+        uploads[i] = upload_begin(node, UPLOAD);
+        http_expect(node, "GET /_health", "", NULL, 200);
+    }
+    FILE *last = http_start(node, "PUT /last", "", repeated('v', 100 * KIB));
+    for (int round = 0; round < 2; round++) {
+        assert_false(http_has_input(last, 300));
+        for (size_t i = 0; i < COUNT(uploads); i++)
+            http_write(uploads[i], "v", 1);
+        http_expect(node, "GET /_health", "", NULL, 200);
+        pass_time(35);
+    }
+    expect_no_buffers(last);
+
+    for (size_t i = 0; i < COUNT(uploads); i++)
+        fclose(uploads[i]);
+    WAIT_UNTIL(node_metric(node, "buffer_bytes") == 0);
+    expect_read(node, "/last", NULL);
 }
 
 /* These values are not large, but their buffers are. */
