@@ -98,6 +98,7 @@ TEST_CASE(stalled_clients_are_disconnected_after_a_minute) {
     for (size_t i = 0; i < COUNT(stalled); i++)
         assert_false(http_has_input(stalled[i], 0));
     http_print(slow, "1\r\nx\r\n");
+    http_print(reader, "G"); /* That is no excuse for reading nothing. */
 
     pass_time(45);
     for (size_t i = 0; i < COUNT(stalled); i++) {
