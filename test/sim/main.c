@@ -41,8 +41,9 @@ static void choose_settings(bool is_calm) {
     tuning.places_at_random = one_in(4);
 
     /* A calm run promises its clients that they need not wait. */
-    tuning.kind_bytes = is_calm ? 0 : (uint64_t)PICK(0, 0, 800, 2000);
-    tuning.fetch_bytes = is_calm ? 0 : (uint64_t)PICK(0, 1, 1000);
+    tuning.memory_bytes =
+        is_calm ? PLENTY : (uint64_t)PICK(PLENTY, PLENTY, 800, 2000);
+    tuning.fetch_bytes = is_calm ? PLENTY : (uint64_t)PICK(PLENTY, 1, 1000);
 
     int max_skew = (int)PICK(0, 1, 25);
     FOR_EACH_MACHINE(m)
