@@ -111,7 +111,7 @@ run_nginx() {
 }
 
 case_hot() {
-    for kind in ${READS:-8/1M 256/1M 200/16M 8/1M/64 500/60K}; do
+    for kind in ${READS:-64/4K 64/16K 500/60K 8/1M 256/1M 200/16M 8/1M/64}; do
         begin 1
         start_estoraje 1
         prepare_load "$kind"
@@ -219,7 +219,7 @@ case_remote() {
     begin 5
     start_estoraje 5
     choose_nodes bench-00000001
-    for kind in ${READS:-60/1K 200/16M}; do
+    for kind in ${READS:-60/1K 64/16K 200/16M}; do
         prepare_load "$kind"
         [ "$keys" = 1 ] || fail "the case remote reads one key, but $kind asks for $keys"
         compare "reads/s, $label" hot "$clients" without_a_copy with_a_copy

@@ -118,9 +118,9 @@ TEST_CASE(cluster_heals_after_a_flood_on_slow_disks) {
 }
 
 /* The uploaders are faster than the disk, and would take all memory that gets
- * free. The readers need more than the rest of the pool. The clock stands
- * still, so we measure their wait in uploads. A disk of 60 MB/s takes 17 of
- * those in the five seconds that a read may last. */
+ * free if the readers had no budget of their own. The clock stands still, so we
+ * measure the readers' wait in uploads. A disk of 60 MB/s takes 17 of those in
+ * the five seconds that a read may last. */
 TEST_CASE(slow_readers_get_their_values_beside_a_flood_of_uploads) {
     enum { UPLOADERS = 48, READERS = 25, UPLOADS_MAX = 17 };
     struct node *node = node_run_without_timeouts("");
@@ -150,6 +150,154 @@ TEST_CASE(slow_readers_get_their_values_beside_a_flood_of_uploads) {
         assert_int_equal(response.len, 16 * MIB);
         response_free(response);
     }
+}
+
+/* The readers stall, and take all the memory for downloads on each old node. */
+TEST_CASE(node_joins_although_slow_readers_fill_all_members) {
+    enum { VALUES = 27 };
+    FILE *readers[3][VALUES];
+
+    cluster_start("abc");
+    for (int i = 0; i < VALUES; i++)
+        WAIT_UNTIL(http_status(a, text("PUT /%d", i), large_value(i)) == 200);
+    for (size_t n = 0; n < COUNT(readers); n++)
+        for (int i = 0; i < VALUES; i++)
+            readers[n][i] =
+                download_begin(node_named("abc"[n]), text("/%d", i), "");
+
+    cluster_add("d");
+    assert_true(node_metric(d, "live_bytes") >= 8 * MIB * VALUES);
+    for (size_t n = 0; n < COUNT(readers); n++) {
+        assert_true(node_metric(node_named("abc"[n]), "buffer_bytes") >=
+                    16 * MIB * (VALUES - 1));
+        for (int i = 0; i < VALUES; i++)
+            fclose(readers[n][i]);
+    }
+}
+
+/* Begin a transfer of `len` bytes that stalls with its value in memory. Even
+ * numbers are uploads, and odd ones download the key of that number. */
+static FILE *transfer_stall(const struct node *node, int number, size_t len) {
+    char *key = text("/%zu/%d", len, number);
+
+    if (number % 2 == 1) {
+        FILE *client = http_connect(node);
+
+        setsockopt(fileno(client), SOL_SOCKET, SO_RCVBUF, &(int){4096},
+                   sizeof(int));
+        http_send(client, text("GET %s", key), "", NULL, 0);
+        assert_true(http_has_input(client, PATIENCE_MS));
+        return client;
+    }
+    FILE *client = http_start(node, text("PUT %s", key),
+                              text("Content-Length: %zu\r\n", len), NULL);
+    assert_true(http_write(client, large_value(0), len - 1));
+    return client;
+}
+
+/* A quarter of the first transfers linger. In a heap, the others would leave
+ * holes that are too small for the later values. */
+TEST_CASE(transfers_of_growing_sizes_stay_within_the_memory_limit) {
+    enum { EARLY = 160, LATE = 32 };
+    const size_t early_len = 5 * MIB, late_len = 16 * MIB;
+    struct node *node = node_run_without_timeouts("-sync second");
+    char *early_value = repeated('v', early_len);
+    FILE *early[EARLY], *late[LATE];
+
+    for (int i = 1; i < EARLY; i += 2)
+        put(node, text("/%zu/%d", early_len, i), early_value);
+    for (int i = 1; i < LATE; i += 2)
+        put(node, text("/%zu/%d", late_len, i), large_value(0));
+
+    for (int i = 0; i < EARLY; i++)
+        early[i] = transfer_stall(node, i, early_len);
+    for (int i = 0; i < EARLY; i++)
+        if (i % 8 != 0 && i % 8 != 3)
+            fclose(early[i]);
+    WAIT_UNTIL(node_metric(node, "buffer_bytes") <=
+               early_len * EARLY / 4 + MIB);
+    for (int i = 0; i < LATE; i++)
+        late[i] = transfer_stall(node, i, late_len);
+
+    size_t kib = node_statistic(node, "status", "VmHWM:");
+    print_message("The node has needed %zu MiB.\n", kib / 1024);
+    assert_in_range(kib * 1024, 0, 1024 * MIB);
+    for (int i = 0; i < EARLY; i++)
+        if (i % 8 == 0 || i % 8 == 3)
+            fclose(early[i]);
+    for (int i = 0; i < LATE; i++)
+        fclose(late[i]);
+}
+
+/* Let so many clients download a path again and again, as fast as they can.
+ * Return how much they get during an upload of 1 MiB, at the best of five. */
+static size_t downloaded_during_upload(const struct node *node,
+                                       const char *path, int clients) {
+    const char *value = repeated('v', MIB);
+    size_t started_bytes = node_statistic(node, "io", "wchar:") + 2048 * MIB;
+    size_t least_bytes = SIZE_MAX;
+    pid_t wrk = process_start("exec wrk -t1 -c%d -d60 --timeout 60"
+                              " http://127.0.0.1:%d%s >wrk.log",
+                              clients, node->port, path);
+
+    WAIT_UNTIL(node_statistic(node, "io", "wchar:") > started_bytes);
+    for (int i = 0; i < 5; i++) {
+        size_t before = node_statistic(node, "io", "wchar:");
+
+        put(node, "/upload", value);
+        size_t bytes = node_statistic(node, "io", "wchar:") - before;
+        least_bytes = bytes < least_bytes ? bytes : least_bytes;
+    }
+    kill(wrk, SIGINT);
+    assert_int_equal(process_wait(wrk), 0);
+    print_message("%d clients got %zu MiB meanwhile.\n", clients,
+                  least_bytes / MIB);
+    return least_bytes;
+}
+
+/* We measure the upload's wait in bytes, so the machine's speed does not matter.
+ * Without turns, each of the downloads would get about 16 MiB. */
+TEST_CASE(fast_exports_and_downloads_do_not_starve_an_upload) {
+    struct node *node = node_run("-sync second");
+
+    for (int i = 0; i < 10; i++)
+        put(node, text("/large%d", i), large_value(i));
+    assert_in_range(downloaded_during_upload(node, "/_export?prefix=l", 40), 0,
+                    40 * (6 * MIB));
+    assert_in_range(downloaded_during_upload(node, "/large0", 500), 0,
+                    500 * (2 * MIB));
+}
+
+/* Each value is longer than all before it, and consists of one letter. */
+TEST_CASE(value_that_keeps_growing_is_served) {
+    enum { WRITERS = 16, READS = 30 };
+    const char *growing =
+        "n = 0\n"
+        "function request()\n"
+        "    n = n + 1\n"
+        "    return wrk.format('PUT', '/key', nil, ('v'):rep(1e6 + 100 * n))\n"
+        "end\n";
+
+    cluster_start("abc");
+    put(a, "/key", "v");
+    file_write("growing.lua", growing, strlen(growing));
+    pid_t wrk = process_start("exec wrk -t1 -c%d -d100 -s growing.lua"
+                              " http://127.0.0.1:%d >wrk.log",
+                              WRITERS, a->port);
+    WAIT_UNTIL(node_metric(b, "live_bytes") > 1e6);
+
+    size_t len = 0;
+    for (int i = 0; i < READS; i++) {
+        struct response read =
+            http_expect(node_named("abc"[i % 3]), "GET /key", "", NULL, 200);
+
+        assert_int_equal(strspn(read.body, "v"), read.len);
+        len = read.len;
+        response_free(read);
+    }
+    assert_true(len > 1000000 + 100 * WRITERS);
+    kill(wrk, SIGINT);
+    assert_int_equal(process_wait(wrk), 0);
 }
 
 TEST_CASE(node_that_runs_out_of_memory_says_so) {

@@ -1,14 +1,15 @@
 /*
- * migration.c - The upgrade of a cluster from version 5.10.
+ * migration.c - The upgrade of a cluster from an earlier version.
  */
 #include "../support/cluster.h"
+
+static const struct batch old_keys = {"/old/", 100, 100};
 
 /* Each node is replaced while clients use the other two. One of them crashes
  * instead of stopping. No node may lose a log, which would change the view. */
 TEST_CASE(cluster_is_upgraded_one_node_at_a_time_without_an_error) {
-    const struct batch old_keys = {"/old/", 100, 100};
     const char *const others[] = {"bc", "ac", "ab"};
-    char *old_prefix = old_server(VERSION_5_10);
+    char *old_prefix = old_server(VERSION_6_0);
 
     cluster_create();
     a->prefix = b->prefix = c->prefix = old_prefix;
@@ -25,13 +26,32 @@ TEST_CASE(cluster_is_upgraded_one_node_at_a_time_without_an_error) {
         else
             node_stop(node);
         load_progress();
-        MUST("test -e %s/00.log", node->name);
         node->prefix = "";
         cluster_add(node->name);
-        MUST("test ! -e %s/00.log", node->name);
         load_finish();
         batch_expect(node, old_keys);
     }
+    assert_string_equal(file_read("a/view", NULL), view);
+}
+
+/* No node of 5.10 runs beside a new one. One of them has crashed. */
+TEST_CASE(cluster_of_5_10_is_upgraded_after_a_full_stop) {
+    char *old_prefix = old_server(VERSION_5_10);
+
+    cluster_create();
+    a->prefix = b->prefix = c->prefix = old_prefix;
+    cluster_add("abc");
+    batch_put(a, old_keys);
+    char *view = file_read("a/view", NULL);
+
+    node_stop(a);
+    node_kill(b);
+    node_stop(c);
+    MUST("test -e a/00.log");
+    a->prefix = b->prefix = c->prefix = "";
+    cluster_add("abc");
+    MUST("! ls ?/*.log");
+    batch_expect(b, old_keys);
     assert_string_equal(file_read("a/view", NULL), view);
 
     /* A node that is started with the old program by mistake does no harm. */

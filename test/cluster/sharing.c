@@ -91,9 +91,21 @@ static struct node *stalled_holder(void) {
     return NULL;
 }
 
-/* Only a reset tells the node at once that the client has gone. */
-TEST_CASE(fetch_goes_on_if_its_first_reader_hangs_up) {
+/* Only a reset tells the node at once that a client has gone. The HEAD takes
+ * the node through a few iterations of its loop. */
+static void readers_hang_up(FILE **readers, int count, const char *key) {
     struct linger reset = {.l_onoff = 1};
+
+    for (int i = 0; i < count; i++) {
+        int fd = fileno(readers[i]);
+
+        setsockopt(fd, SOL_SOCKET, SO_LINGER, &reset, sizeof reset);
+        fclose(readers[i]);
+    }
+    http_expect(a, text("HEAD %s", key), "", NULL, 200);
+}
+
+TEST_CASE(fetch_goes_on_if_its_first_reader_hangs_up) {
     char *key = cluster_start_with(value_of(0));
     FILE *readers[READERS];
 
@@ -103,11 +115,31 @@ TEST_CASE(fetch_goes_on_if_its_first_reader_hangs_up) {
     readers_begin(readers, key);
     http_expect(a, text("HEAD %s", key), "", NULL, 200);
 
-    setsockopt(fileno(first), SOL_SOCKET, SO_LINGER, &reset, sizeof reset);
-    fclose(first);
-    http_expect(a, text("HEAD %s", key), "", NULL, 200);
+    readers_hang_up(&first, 1, key);
     holders_stall(false);
     readers_finish(readers, value_of(0));
+}
+
+/* Each crowd gives up before the value has arrived. If each began a new fetch,
+ * the holders would have to send the value for each of them. As it is, node a
+ * asks each of the three holders at most once. */
+TEST_CASE(impatient_readers_do_not_make_the_fetch_start_over) {
+    char *key = cluster_start_with(value_of(0));
+    FILE *readers[READERS];
+    size_t before = cluster_io("a", "rchar:");
+
+    holders_stall(true);
+    for (int crowd = 0; crowd < 6; crowd++) {
+        readers_begin(readers, key);
+        WAIT_UNTIL(node_metric(a, "buffer_bytes") >= VALUE_BYTES);
+        readers_hang_up(readers, READERS, key);
+        assert_true(node_metric(a, "buffer_bytes") >= VALUE_BYTES);
+    }
+    readers_begin(readers, key);
+    holders_stall(false);
+    readers_finish(readers, value_of(0));
+    assert_in_range(cluster_io("a", "rchar:") - before, VALUE_BYTES,
+                    3 * VALUE_BYTES + MIB);
 }
 
 /* The holder that node a has chosen gets the signal before it sends a byte. */
@@ -276,9 +308,9 @@ TEST_CASE(read_that_needs_no_value_still_waits_for_its_write_back) {
     assert_true(live_bytes('c') >= VALUE_BYTES);
 }
 
-/* ---- Beside version 5.10, whose HAVE has no first line */
+/* ---- Beside version 6.0 */
 
-/* Expect the right responses to the reads that both versions know. */
+/* Expect the right responses to reads with and without the value. */
 static void expect_large_reads(const struct node *node, const char *key,
                                const char *value, const char *etag) {
     char *get = text("GET %s", key);
@@ -301,9 +333,9 @@ static void expect_large_reads(const struct node *node, const char *key,
 }
 
 /* Each node lacks one of the keys, and each key is written by both versions. */
-TEST_CASE(cluster_that_is_half_5_10_serves_large_values_through_each_node) {
+TEST_CASE(cluster_that_is_half_6_0_serves_large_values_through_each_node) {
     const char *headers = "Content-Type: a/b\r\nTTL: 3600\r\n";
-    char *old_prefix = old_server(VERSION_5_10);
+    char *old_prefix = old_server(VERSION_6_0);
     int number = 0;
 
     cluster_create();
@@ -324,22 +356,4 @@ TEST_CASE(cluster_that_is_half_5_10_serves_large_values_through_each_node) {
     }
     for (const char *name = "abcd"; *name != '\0'; name++)
         assert_int_equal(node_logged(node_named(*name), "damaged"), 0);
-}
-
-/* All replicas are old, so node a learns of the expiry only from the value. A
- * slow reader keeps that value in memory while a's clock passes the expiry. */
-TEST_CASE(value_from_5_10_is_judged_by_the_time_of_each_reader) {
-    char *old_prefix = old_server(VERSION_5_10);
-
-    cluster_create();
-    b->prefix = c->prefix = d->prefix = old_prefix;
-    cluster_add("abcd");
-    char *key = key_placed("bcd", "a");
-    http_expect(a, text("PUT %s", key), "TTL: 40\r\n", large_value(0), 200);
-    FILE *slow = download_begin(a, key, "");
-    http_expect(a, text("GET %s", key), "If-Match: \"x\"\r\n", NULL, 412);
-
-    node_fault(a, "fast-clock", true);
-    expect_read(a, key, NULL);
-    expect_body(http_finish(slow), 200, large_value(0), VALUE_MAX);
 }

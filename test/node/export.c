@@ -494,6 +494,48 @@ TEST_CASE(stalled_exports_of_small_values_stay_within_the_memory_limit) {
         fclose(clients[i]);
 }
 
+/* Each slow client that leaves makes room for one more value. The export has
+ * come after one reader and before another, and each wants a key of its own. */
+TEST_CASE(export_takes_its_turn_among_waiting_readers) {
+    const char *const requests[] = {"GET /first", "GET /_export?prefix=second",
+                                    "GET /third"};
+    struct node *node = node_run_without_timeouts("");
+    FILE *clients[SLOW_CLIENTS], *waiting[COUNT(requests)];
+
+    put(node, "/first", large_value(1));
+    put(node, "/second", large_value(2));
+    put(node, "/third", large_value(3));
+    buffers_fill(node, clients);
+    for (size_t i = 0; i < COUNT(requests); i++) {
+        waiting[i] = http_start(node, requests[i], "", NULL);
+        expect_buffers_within(node, (SLOW_CLIENTS + 1) * VALUE_MAX);
+    }
+    for (size_t next = 0; next < COUNT(requests); next++) {
+        for (size_t i = next; i < COUNT(requests); i++)
+            assert_false(http_has_input(waiting[i], 50));
+        fclose(clients[next]);
+        assert_true(http_has_input(waiting[next], PATIENCE_MS));
+    }
+    expect_exported(http_finish(waiting[1]), 1);
+
+    for (size_t i = COUNT(requests); i < SLOW_CLIENTS; i++)
+        fclose(clients[i]);
+}
+
+/* Copies for all of these clients would be more than a node may use. */
+TEST_CASE(stalled_exports_of_one_large_value_share_it) {
+    struct node *node = node_run_without_timeouts("");
+    FILE *exporters[70];
+
+    put(node, "/large", large_value(0));
+    for (size_t i = 0; i < COUNT(exporters); i++)
+        exporters[i] = export_start(node, "1.1");
+    expect_buffers_within(node, VALUE_MAX + MIB);
+    expect_exported(http_finish(exporters[0]), 1);
+    for (size_t i = 1; i < COUNT(exporters); i++)
+        fclose(exporters[i]);
+}
+
 /* The export's read times out several times, as the ordinary read shows. */
 TEST_CASE(export_outlasts_an_overload) {
     struct node *node = node_run("");

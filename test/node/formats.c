@@ -325,7 +325,7 @@ static void large_query_answer(FILE *link, const char *line) {
     char *id = receive(link, "QUERY " ANY " " ANY " 1 0 0 0 0 0 0 0 0 large\n");
 
     SEND(link, "HAVE %s 0 0 0 " VERSION " " LARGE_SIZE " 0 0 %s", id,
-         line[0] != '\0' ? with_body("large", line) : "0 0 large\n");
+         with_body("large", line));
 }
 
 static void large_fetch_answer(void) {
@@ -360,13 +360,26 @@ TEST_CASE(head_fetches_a_large_record_to_write_it_back) {
     assert_true(node_stores(a, "large text/plain"));
 }
 
-/* Version 5.10 sends such a HAVE. */
-TEST_CASE(head_takes_all_from_the_record_if_a_have_has_no_first_line) {
-    FILE *client, *link = coordinator_start("HEAD /large", &client);
+/* An empty RECORD says that the key has got a larger record since the HAVE. The
+ * second FETCH allows for the largest one, so the value cannot outgrow it. */
+TEST_CASE(fetch_that_a_value_has_outgrown_is_repeated_with_room_for_any) {
+    FILE *client, *link = coordinator_start("GET /large", &client);
 
-    large_query_answer(link, "");
-    large_fetch_answer();
-    expect_large_head(client);
+    large_query_answer(link, LARGE_LINE);
+    FILE *large_lane = lane_with_input();
+    char *id = receive(large_lane, "FETCH " ANY " " ANY " 1 0 0 0 " LARGE_SIZE
+                                   " 0 0 0 0 large\n");
+    SEND(large_lane, "RECORD %s 0 0 0 0 0 " LARGE_SIZE " 0 0 0 0 large\n", id);
+
+    large_query_answer(link, LARGE_LINE);
+    id = receive(large_lane, "FETCH " ANY " " ANY
+                             " 1 0 0 0 0000000001000800 0 0 0 0 large\n");
+    SEND(large_lane,
+         "RECORD %s 0 0 0 0 0 1000800 0 0 " LARGE_SIZE " 0 large\n%s", id,
+         large_record());
+    struct response response = http_finish(client);
+    assert_int_equal(response.status, 200);
+    assert_int_equal(response.len, 300000);
 }
 
 /* Without the write-back, a later read could return an older value again. */

@@ -139,12 +139,9 @@ TEST_CASE(upload_may_wait_for_its_turn_while_other_requests_pass) {
 
 /* ---- Slow clients */
 
-/* Large values have a pool of 720 MiB, of which uploads and downloads may each
- * take 424 MiB. Uploads also wait while 560 MiB are in use. A value gets in
- * while any room is left. So this many of the largest values get in. */
-#define POOL_VALUES        45
-#define KIND_VALUES        27
-#define UPLOAD_POOL_VALUES 35
+/* Uploads have a budget of 424 MiB, and so have downloads. A value gets in while
+ * any room is left. So this many of the largest values get into each. */
+#define BUDGET_VALUES 27
 
 #define NO_BUFFERS "large values fill this node's buffers; retry later\n"
 
@@ -170,7 +167,7 @@ static void readers_fill_memory(const struct node *node, FILE **readers,
                                 int count) {
     for (int i = 0; i < count; i++) {
         readers[i] = reader_begin(node, i);
-        if (i < KIND_VALUES)
+        if (i < BUDGET_VALUES)
             assert_true(http_has_input(readers[i], PATIENCE_MS));
         http_expect(node, "GET /_health", "", NULL, 200);
     }
@@ -185,6 +182,20 @@ static FILE *upload_begin(const struct node *node, enum transfer kind) {
     FILE *client = http_start(node, "PUT /key", CHUNKED, NULL);
     http_print(client, "1000000\r\n");
     return client;
+}
+
+/* Begin so many of those uploads, and return once the node knows of them. */
+static void uploads_begin(const struct node *node, FILE **uploads,
+                          size_t count) {
+    for (size_t i = 0; i < count; i++) {
+        uploads[i] = upload_begin(node, UPLOAD);
+        http_expect(node, "GET /_health", "", NULL, 200);
+    }
+}
+
+static void clients_close(FILE **clients, size_t count) {
+    for (size_t i = 0; i < count; i++)
+        fclose(clients[i]);
 }
 
 static void transfer_finish(FILE *client, enum transfer kind) {
@@ -233,18 +244,18 @@ static void expect_no_buffers(FILE *reader) {
 /* The readers want more memory than there is, so the last ones are refused once
  * they have waited for three seconds. */
 TEST_CASE(refusal_and_a_metric_name_the_buffers_that_slow_readers_fill) {
-    enum { READERS = KIND_VALUES + 8 };
+    enum { READERS = BUDGET_VALUES + 8 };
     struct node *node = node_run_with_values(READERS);
     FILE *readers[READERS];
 
     readers_fill_memory(node, readers, READERS);
-    assert_in_range(node_metric(node, "buffer_bytes"), KIND_VALUES * VALUE_MAX,
-                    (KIND_VALUES + 1) * VALUE_MAX);
+    assert_in_range(node_metric(node, "buffer_bytes"),
+                    BUDGET_VALUES * VALUE_MAX, (BUDGET_VALUES + 1) * VALUE_MAX);
     pass_time(2);
-    for (int i = KIND_VALUES; i < READERS; i++)
+    for (int i = BUDGET_VALUES; i < READERS; i++)
         assert_false(http_has_input(readers[i], 0));
     pass_time(1);
-    for (int i = KIND_VALUES; i < READERS; i++)
+    for (int i = BUDGET_VALUES; i < READERS; i++)
         expect_no_buffers(readers[i]);
 
     for (int i = 0; i < READERS; i++)
@@ -255,95 +266,86 @@ TEST_CASE(refusal_and_a_metric_name_the_buffers_that_slow_readers_fill) {
 /* Each slow reader that leaves makes room for one more. The first reader that
  * waits ends its side of the connection, and so gets only a second. */
 TEST_CASE(waiting_readers_take_turns_in_order_unless_their_clients_go) {
-    enum { READERS = KIND_VALUES + 4 };
+    enum { READERS = BUDGET_VALUES + 4 };
     struct node *node = node_run_with_values(READERS);
     FILE *readers[READERS];
 
     readers_fill_memory(node, readers, READERS);
-    shutdown(fileno(readers[KIND_VALUES]), SHUT_WR);
-    assert_false(http_has_input(readers[KIND_VALUES], 300));
+    shutdown(fileno(readers[BUDGET_VALUES]), SHUT_WR);
+    assert_false(http_has_input(readers[BUDGET_VALUES], 300));
     pass_time(1);
-    expect_no_buffers(readers[KIND_VALUES]);
+    expect_no_buffers(readers[BUDGET_VALUES]);
 
-    for (int next = KIND_VALUES + 1; next < READERS; next++) {
+    for (int next = BUDGET_VALUES + 1; next < READERS; next++) {
         for (int i = next; i < READERS; i++)
             assert_false(http_has_input(readers[i], 50));
-        fclose(readers[next - KIND_VALUES - 1]);
+        fclose(readers[next - BUDGET_VALUES - 1]);
         assert_true(http_has_input(readers[next], PATIENCE_MS));
     }
     expect_noise(http_receive(readers[READERS - 1], false), VALUE_MAX);
-    for (int i = READERS - KIND_VALUES - 1; i < READERS; i++)
+    for (int i = READERS - BUDGET_VALUES - 1; i < READERS; i++)
         fclose(readers[i]);
 }
 
-/* If the uploads took the rest of the pool, the holes that such a load leaves
- * in the heap could bring a node above 1 GiB. */
-TEST_CASE(uploads_take_less_memory_beside_slow_readers) {
-    struct node *node = node_run_with_values(KIND_VALUES);
-    FILE *uploads[20], *readers[KIND_VALUES];
+/* The readers take all the memory for downloads, and more wait for it. */
+TEST_CASE(slow_readers_leave_uploads_their_whole_budget) {
+    enum { READERS = BUDGET_VALUES + 3 };
+    struct node *node = node_run_with_values(READERS);
+    FILE *uploads[25], *readers[READERS];
 
-    readers_fill_memory(node, readers, KIND_VALUES);
-    for (size_t i = 0; i < COUNT(uploads); i++) {
-        uploads[i] = upload_begin(node, UPLOAD);
-        http_expect(node, "GET /_health", "", NULL, 200);
-    }
-    assert_int_equal((size_t)node_metric(node, "buffer_bytes") / VALUE_MAX,
-                     UPLOAD_POOL_VALUES);
+    readers_fill_memory(node, readers, READERS);
+    uploads_begin(node, uploads, COUNT(uploads));
+    assert_int_equal(upload(node, "PUT /other", MIB), 200);
     transfer_finish(uploads[0], UPLOAD);
 
-    for (size_t i = 1; i < COUNT(uploads); i++)
-        fclose(uploads[i]);
-    for (int i = 0; i < KIND_VALUES; i++)
-        fclose(readers[i]);
+    clients_close(uploads + 1, COUNT(uploads) - 1);
+    clients_close(readers, READERS);
 }
 
-/* The uploads take all the memory that they may, and more wait for it. The
- * readers get the rest of the pool, which is too little for the last six. Eight
- * uploads that then arrive must not wait for the slow clients, and the room
- * that they leave must go to those readers. */
-TEST_CASE(uploads_and_slow_readers_do_not_wait_for_each_other) {
-    enum { AT_ONCE = POOL_VALUES - KIND_VALUES, READERS = AT_ONCE + 6 };
-    struct node *node = node_run_with_values(READERS);
-    FILE *uploads[48], *readers[READERS];
+/* Each range is more than the buffers of a socket hold. */
+TEST_CASE(slow_ranges_and_slow_uploads_together_hold_up_nobody) {
+    enum { RANGES = 25 };
+    struct node *node = node_run_with_values(RANGES);
+    FILE *uploads[10], *ranges[RANGES];
 
-    for (size_t i = 0; i < COUNT(uploads); i++) {
-        uploads[i] = upload_begin(node, UPLOAD);
-        http_expect(node, "GET /_health", "", NULL, 200);
-    }
-    for (int i = 0; i < READERS; i++) {
-        readers[i] = reader_begin(node, i);
-        if (i < AT_ONCE)
-            assert_true(http_has_input(readers[i], PATIENCE_MS));
-    }
-    assert_in_range(node_metric(node, "buffer_bytes"), 0,
-                    POOL_VALUES * VALUE_MAX + MIB);
+    for (int i = 0; i < RANGES; i++)
+        ranges[i] = download_begin(node, text("/large%d", i),
+                                   "Range: bytes=0-9999999\r\n");
+    uploads_begin(node, uploads, COUNT(uploads));
+    assert_int_equal(upload(node, "PUT /other", MIB), 200);
+    expect_noise(http(node, "GET /other", "", NULL), MIB);
 
-    for (size_t i = 0; i < 8; i++)
-        transfer_finish(uploads[i], UPLOAD);
-    for (int i = 0; i < READERS; i++)
-        assert_true(http_has_input(readers[i], PATIENCE_MS));
-    transfer_finish(readers[READERS - 1], DOWNLOAD);
+    clients_close(uploads, COUNT(uploads));
+    clients_close(ranges, RANGES);
+}
 
-    for (size_t i = 8; i < COUNT(uploads); i++)
-        fclose(uploads[i]);
-    for (int i = 0; i < READERS - 1; i++)
-        fclose(readers[i]);
+/* The uploads take all their memory, and more wait for it. */
+TEST_CASE(slow_uploads_leave_readers_their_whole_budget) {
+    struct node *node = node_run_with_values(BUDGET_VALUES);
+    FILE *uploads[48], *readers[BUDGET_VALUES];
+
+    uploads_begin(node, uploads, COUNT(uploads));
+    readers_fill_memory(node, readers, BUDGET_VALUES);
+    assert_int_equal((size_t)node_metric(node, "buffer_bytes") / VALUE_MAX,
+                     2 * BUDGET_VALUES);
+    transfer_finish(uploads[0], UPLOAD);
+    transfer_finish(readers[0], DOWNLOAD);
+
+    clients_close(uploads + 1, COUNT(uploads) - 1);
+    clients_close(readers + 1, BUDGET_VALUES - 1);
 }
 
 /* The longest key and type make the largest record that such a value can have.
- * Nothing times out, so a request that needed the pool would wait for ever. */
-TEST_CASE(value_of_64_kib_passes_while_the_pool_is_full) {
-    struct node *node = node_run_with_values(KIND_VALUES);
+ * Nothing times out, so a request that needed a budget would wait for ever. */
+TEST_CASE(value_of_64_kib_passes_while_the_budgets_are_used_up) {
+    struct node *node = node_run_with_values(BUDGET_VALUES);
     const char *value = repeated('v', 64 * KIB);
     char *key = text("/%s", repeated('k', 1024));
     char *type = text("Content-Type: a/%s\r\n", repeated('b', 253));
-    FILE *uploads[20], *readers[KIND_VALUES];
+    FILE *uploads[BUDGET_VALUES], *readers[BUDGET_VALUES];
 
-    readers_fill_memory(node, readers, KIND_VALUES);
-    for (size_t i = 0; i < COUNT(uploads); i++) {
-        uploads[i] = upload_begin(node, UPLOAD);
-        http_expect(node, "GET /_health", "", NULL, 200);
-    }
+    readers_fill_memory(node, readers, BUDGET_VALUES);
+    uploads_begin(node, uploads, COUNT(uploads));
 
     http_expect(node, text("PUT %s", key), type, value, 200);
     FILE *chunked =
@@ -356,7 +358,7 @@ TEST_CASE(value_of_64_kib_passes_while_the_pool_is_full) {
 
     for (size_t i = 0; i < COUNT(uploads); i++)
         fclose(uploads[i]);
-    for (int i = 0; i < KIND_VALUES; i++)
+    for (int i = 0; i < BUDGET_VALUES; i++)
         fclose(readers[i]);
 }
 
@@ -364,7 +366,7 @@ TEST_CASE(value_of_64_kib_passes_while_the_pool_is_full) {
  * its value, it asks again, so none of that gets free. The upload must get
  * through meanwhile, even beside the write of a value that is almost large. */
 TEST_CASE(clients_that_keep_reading_do_not_lock_uploads_out) {
-    enum { TURNS_MAX = 10, READERS = KIND_VALUES + TURNS_MAX };
+    enum { TURNS_MAX = 10, READERS = BUDGET_VALUES + TURNS_MAX };
     struct node *node = node_run_with_values(READERS);
     FILE *readers[READERS];
 
@@ -420,10 +422,7 @@ TEST_CASE(uploads_that_are_abandoned_while_they_wait_are_dropped) {
     node->prefix = "sh -c 'ulimit -n 512 && exec \"$@\"' sh";
     node_fault(node, "stopped-clock", true);
     node_start(node);
-    for (size_t i = 0; i < COUNT(uploads); i++) {
-        uploads[i] = upload_begin(node, UPLOAD);
-        http_expect(node, "GET /_health", "", NULL, 200);
-    }
+    uploads_begin(node, uploads, COUNT(uploads));
     for (int i = 0; i < 600; i++) {
         fclose(upload_begin(node, UPLOAD));
         expect_read(node, "/absent", NULL);
@@ -436,12 +435,9 @@ TEST_CASE(uploads_that_are_abandoned_while_they_wait_are_dropped) {
  * could not see that its client has gone. */
 TEST_CASE(upload_gets_503_once_it_has_waited_for_a_minute) {
     struct node *node = node_run_without_timeouts("");
-    FILE *uploads[KIND_VALUES];
+    FILE *uploads[BUDGET_VALUES];
 
-    for (size_t i = 0; i < COUNT(uploads); i++) {
-        uploads[i] = upload_begin(node, UPLOAD);
-        http_expect(node, "GET /_health", "", NULL, 200);
-    }
+    uploads_begin(node, uploads, COUNT(uploads));
     FILE *last = http_start(node, "PUT /last", "", repeated('v', 100 * KIB));
     for (int round = 0; round < 2; round++) {
         assert_false(http_has_input(last, 300));

@@ -112,7 +112,7 @@ TEST_CASE(slow_readers_of_one_version_count_once) {
     }
 }
 
-TEST_CASE(hot_value_of_any_size_is_read_only_once) {
+TEST_CASE(hot_value_of_any_size_is_not_read_for_each_reader) {
     const size_t sizes[] = {8 * KIB, 60 * KIB, 70 * KIB};
     struct node *node = node_run_without_timeouts("");
 
@@ -125,6 +125,20 @@ TEST_CASE(hot_value_of_any_size_is_read_only_once) {
             expect_read(node, "/key", value);
         assert_in_range(bytes_read(node) - before, 0, NO_VALUE_BYTES);
     }
+}
+
+/* The small values must not take the memory in which the large one is kept. */
+TEST_CASE(cold_reads_do_not_displace_a_hot_value) {
+    enum { KEYS = 1000 };
+    struct node *node = node_run_with_values(1);
+
+    http_expect_many(node, "PUT /cold", "1", KEYS, 200);
+    http_expect_many(node, "GET /cold", NULL, KEYS, 200);
+    expect_read(node, key_of(0), large_value(0));
+    size_t before = bytes_read(node);
+    http_expect_many(node, "GET /cold", NULL, KEYS, 200);
+    expect_read(node, key_of(0), large_value(0));
+    assert_in_range(bytes_read(node) - before, 0, NO_VALUE_BYTES);
 }
 
 TEST_CASE(crowd_beside_24_slow_values_holds_up_nobody) {

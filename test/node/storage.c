@@ -365,7 +365,6 @@ TEST_CASE(disk_error_ends_the_node_and_names_the_cure) {
         {"failing-read", "GET /key", "backup", path}};
 
     for (size_t i = 0; i < COUNT(cases); i++) {
-        pass_time(2); /* The node keeps a value that it has just read. */
         node_fault(node, cases[i][0], true);
         http_expect(node, cases[i][1], "", "new-value", 0);
         expect_exit(node, 1, cases[i][2]);

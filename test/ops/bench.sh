@@ -28,7 +28,7 @@ $5 + 0 > 0 {
 }
 END { print right }
 AWK
-run prints 21 awk -F '|' -f /run/ratios.awk /run/table
+run prints 24 awk -F '|' -f /run/ratios.awk /run/table
 
 # cell ROW: Print the first figure of that row in /run/table.
 cell() { grep -F "$1 |" /run/table | cut -d '|' -f 3 | tr -d ' '; }
