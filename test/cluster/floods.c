@@ -214,7 +214,7 @@ TEST_CASE(transfers_of_growing_sizes_stay_within_the_memory_limit) {
     for (int i = 0; i < EARLY; i++)
         if (i % 8 != 0 && i % 8 != 3)
             fclose(early[i]);
-    WAIT_UNTIL(node_metric(node, "buffer_bytes") <=
+    WAIT_UNTIL((size_t)node_metric(node, "buffer_bytes") <=
                early_len * EARLY / 4 + MIB);
     for (int i = 0; i < LATE; i++)
         late[i] = transfer_stall(node, i, late_len);
@@ -255,7 +255,7 @@ static size_t downloaded_during_upload(const struct node *node,
     return least_bytes;
 }
 
-/* We measure the upload's wait in bytes, so the machine's speed does not matter.
+/* We measure the upload's wait in bytes, so that any machine will do.
  * Without turns, each of the downloads would get about 16 MiB. */
 TEST_CASE(fast_exports_and_downloads_do_not_starve_an_upload) {
     struct node *node = node_run("-sync second");
@@ -268,23 +268,26 @@ TEST_CASE(fast_exports_and_downloads_do_not_starve_an_upload) {
                     500 * (2 * MIB));
 }
 
-/* Each value is longer than all before it, and consists of one letter. */
+/* Each value is longer than all before it. The disks are slow, so more writes
+ * arrive while a HAVE waits for its sync. */
 TEST_CASE(value_that_keeps_growing_is_served) {
-    enum { WRITERS = 16, READS = 30 };
+    enum { WRITERS = 16, READS = 9 };
     const char *growing =
         "n = 0\n"
         "function request()\n"
         "    n = n + 1\n"
-        "    return wrk.format('PUT', '/key', nil, ('v'):rep(1e6 + 100 * n))\n"
+        "    return wrk.format('PUT', '/key', nil, ('v'):rep(3e5 + 10 * n))\n"
         "end\n";
 
     cluster_start("abc");
     put(a, "/key", "v");
+    for (const char *name = "abc"; *name != '\0'; name++)
+        node_fault(node_named(*name), "slow-disk", true);
     file_write("growing.lua", growing, strlen(growing));
     pid_t wrk = process_start("exec wrk -t1 -c%d -d100 -s growing.lua"
                               " http://127.0.0.1:%d >wrk.log",
                               WRITERS, a->port);
-    WAIT_UNTIL(node_metric(b, "live_bytes") > 1e6);
+    WAIT_UNTIL(node_metric(b, "live_bytes") > 300000);
 
     size_t len = 0;
     for (int i = 0; i < READS; i++) {
@@ -295,7 +298,7 @@ TEST_CASE(value_that_keeps_growing_is_served) {
         len = read.len;
         response_free(read);
     }
-    assert_true(len > 1000000 + 100 * WRITERS);
+    assert_true(len > 300000 + 10 * WRITERS);
     kill(wrk, SIGINT);
     assert_int_equal(process_wait(wrk), 0);
 }

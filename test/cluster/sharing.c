@@ -224,7 +224,8 @@ TEST_CASE(slow_readers_do_not_hold_up_a_repair) {
     node_kill(b);
     node_start(c);
     WAIT_UNTIL(live_bytes('c') >= VALUE_MAX);
-    assert_true(node_metric(a, "buffer_bytes") >= COUNT(readers) * VALUE_MAX);
+    assert_in_range(node_metric(a, "buffer_bytes"), COUNT(readers) * VALUE_MAX,
+                    SIZE_MAX);
     for (size_t i = 0; i < COUNT(readers); i++)
         fclose(readers[i]);
 }

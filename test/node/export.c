@@ -494,6 +494,31 @@ TEST_CASE(stalled_exports_of_small_values_stay_within_the_memory_limit) {
         fclose(clients[i]);
 }
 
+/* One record at a time would take a sync or a round trip for each. The sync
+ * hangs, so the import's writes must be under way together. For the export,
+ * the trace has an "a" whenever a read begins, and an "r" when it ends. */
+TEST_CASE(slow_readers_leave_imports_and_exports_their_batches) {
+    struct node *node = node_run_without_timeouts("");
+    char *file = FILE_OF(record("a", "1"), record("b", "2"), record("c", "3"));
+    FILE *clients[SLOW_CLIENTS];
+
+    last_page_put(node, 20, 100);
+    buffers_fill(node, clients);
+    node_fault(node, "traced-reads", true);
+    expect_exported(http(node, "GET /_export?prefix=0", "", NULL), 20);
+    assert_non_null(strstr(file_read("a.trace", NULL), "aaaaaaaaaa"));
+
+    double keys = node_metric(node, "keys");
+    node_fault(node, "hanging-sync", true);
+    FILE *importer = http_start(node, "PUT /_import", "", file);
+    WAIT_UNTIL(node_metric(node, "keys") == keys + 3);
+    node_fault(node, "hanging-sync", false);
+    expect_imported(http_finish(importer), 200, 3);
+
+    for (int i = 0; i < SLOW_CLIENTS; i++)
+        fclose(clients[i]);
+}
+
 /* Each slow client that leaves makes room for one more value. The export has
  * come after one reader and before another, and each wants a key of its own. */
 TEST_CASE(export_takes_its_turn_among_waiting_readers) {

@@ -139,7 +139,7 @@ TEST_CASE(upload_may_wait_for_its_turn_while_other_requests_pass) {
 
 /* ---- Slow clients */
 
-/* Uploads have a budget of 424 MiB, and so have downloads. A value gets in while
+/* Uploads and downloads each have a budget of 424 MiB. A value gets in while
  * any room is left. So this many of the largest values get into each. */
 #define BUDGET_VALUES 27
 
