@@ -561,20 +561,53 @@ TEST_CASE(stalled_exports_of_one_large_value_share_it) {
         fclose(exporters[i]);
 }
 
-/* The export's read times out several times, as the ordinary read shows. */
+/* No turn ever comes, as the ordinary read shows. The export's first read times
+ * out too, and the next one uses the budget of the exports. */
 TEST_CASE(export_outlasts_an_overload) {
     struct node *node = node_run("");
     FILE *clients[SLOW_CLIENTS];
 
     buffers_fill(node, clients);
     FILE *exporter = http_start(node, "GET /_export", "", NULL);
-    FILE *reader = http_start(node, "GET /large", "", NULL);
-    pass_time(20);
-    assert_int_equal(http_finish(reader).status, 503);
+    assert_int_equal(http_status(node, "GET /large", NULL), 503);
+    expect_exported(http_finish(exporter), 1);
+    assert_true(node_metric(node, "buffer_bytes") > 400 * MIB);
 
     for (int i = 0; i < SLOW_CLIENTS; i++)
         fclose(clients[i]);
-    expect_exported(http_finish(exporter), 1);
+}
+
+/* Nothing times out, so a record that needed a turn would wait for ever. */
+TEST_CASE(export_of_middle_sizes_needs_no_turn_for_each_record) {
+    struct node *node = node_run_without_timeouts("-sync second");
+    FILE *clients[SLOW_CLIENTS];
+
+    last_page_put(node, 100, 300000);
+    buffers_fill(node, clients);
+    expect_exported(http(node, "GET /_export?prefix=0", "", NULL), 100);
+    for (int i = 0; i < SLOW_CLIENTS; i++)
+        fclose(clients[i]);
+}
+
+/* Each export has dozens of tasks that wait for its client. The sync hangs, so
+ * the import's writes must be under way together. */
+TEST_CASE(stalled_exports_leave_an_import_its_share_of_the_tasks) {
+    struct node *node = node_run_without_timeouts("");
+    char *file = FILE_OF(record("a", "1"), record("b", "2"), record("c", "3"));
+    FILE *exporters[5];
+
+    last_page_put(node, 200, 70000);
+    for (size_t i = 0; i < COUNT(exporters); i++) {
+        exporters[i] = export_start(node, "1.1");
+        expect_buffers_within(node, 2 * VALUE_MAX);
+    }
+    node_fault(node, "hanging-sync", true);
+    FILE *importer = http_start(node, "PUT /_import", "", file);
+    WAIT_UNTIL(node_metric(node, "keys") == 200 + 3);
+    node_fault(node, "hanging-sync", false);
+    expect_imported(http_finish(importer), 200, 3);
+    for (size_t i = 0; i < COUNT(exporters); i++)
+        fclose(exporters[i]);
 }
 
 /* The export's read waits for a sync that never ends. */
