@@ -149,14 +149,16 @@ fuzz-%: build/fuzzer
 
 # Only the server's branches guide the fuzzer. fuzz.h leaves some of its
 # variables unused, so we turn the warnings off for it. The server gets a tiny
-# journal, since each start would otherwise write or read 32 MiB.
-TINY_JOURNAL = s/^\(.define JOURNAL_BYTES\) .*/\1 (16 * KIB)/; \
+# journal, since each start would otherwise write or read 32 MiB. It also gets no
+# mappings, which are slow under ASan and would hide a use after free.
+SHRINK = s/^\(.define MAPPING_MIN\) .*/\1 RECYCLE_BYTES/; \
+    s/^\(.define JOURNAL_BYTES\) .*/\1 (16 * KIB)/; \
     s/^\(.define JOURNAL_PAGE\) .*/\1 ((size_t)128)/; \
     s/^\(.define COMMIT_MAX\) .*/\1 (4 * KIB)/
 
 build/fuzzer: test/fuzz/fuzz.c test/fuzz/fuzz.h $(PROGRAM) | platform
 	@CC=clang .ops/need.sh clang sanitizer/asan_interface.h:libclang-rt-dev
-	@$(ANNOUNCE) && sed '$(TINY_JOURNAL)' estoraje.c >$@-server.c
+	@$(ANNOUNCE) && sed '$(SHRINK)' estoraje.c >$@-server.c
 	@$(FUZZ_CC) -I. -fsanitize=fuzzer-no-link -w -DIS_SERVER -include test/fuzz/fuzz.h \
 	    -fno-zero-initialized-in-bss -c -o $@-server.o $@-server.c
 	@$(FUZZ_CC) -c -o $@.o $< && $(FUZZ_CC) -fsanitize=fuzzer -o $@ $@.o $@-server.o
