@@ -181,6 +181,51 @@ TEST_CASE(without_a_quorum_exports_break_off_and_imports_get_504) {
     assert_non_null(strstr(refusal, "\n504"));
 }
 
+/* Give the last partition two pages of keys with a prefix. Those of the first
+ * page have more bytes than the buffers of a socket hold. */
+static void last_partition_fill(const char *prefix, int count) {
+    char *padding = repeated('k', 900), *value = repeated('v', MIB);
+
+    for (int number = 0; count > 0; number++) {
+        char *key = text("%s%s%d", prefix, padding, number);
+
+        if (ring_hash(0, key, strlen(key)) % PARTITIONS == PARTITIONS - 1) {
+            put(a, text("/%s", key), value);
+            count--;
+        }
+    }
+}
+
+/* The export stalls in the last partition, which keeps its quorum. The one that
+ * its prefix would have as a key loses its quorum, and must not matter. */
+TEST_CASE(export_ends_although_a_finished_partition_has_no_quorum) {
+    enum { KEYS = 24 };
+    char replicas[REPLICAS + 1] = "", outsider = 0;
+
+    cluster_start("abcd");
+    char *last = json_get(a, text("/_nodes%s", key_in_log(PARTITIONS - 1, 0)));
+    for (const char *name = "abcd"; *name != '\0'; name++) {
+        if (strstr(last, text("\"name\":\"%c\"", *name)) != NULL)
+            replicas[strlen(replicas)] = *name;
+        else
+            outsider = *name;
+    }
+    char *victims = text("%c%c", outsider, replicas[0]);
+    char *prefix = key_placed(victims, "") + strlen("/");
+    last_partition_fill(prefix, KEYS);
+
+    FILE *exporter =
+        http_start(node_named(replicas[1]),
+                   text("GET /_export?prefix=%s", prefix), "", NULL);
+    assert_true(http_has_input(exporter, PATIENCE_MS));
+    cluster_kill(victims);
+    pass_time(10);
+
+    struct response response = http_finish(exporter);
+    assert_int_equal(response.status, 200);
+    assert_non_null(strstr(response.body, text(LAST_LINE ": %d keys", KEYS)));
+}
+
 TEST_CASE(import_onto_full_disks_gets_507_and_may_be_repeated) {
     cluster_create();
     disk_create(b, 128);
