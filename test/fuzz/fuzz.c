@@ -503,13 +503,9 @@ int fake_clock(struct timespec *time) {
     return 0;
 }
 
-/* A worker has no argument. It returns when its pipe is empty, and we call it
- * again and again. Any other thread does one thing. */
-int fake_thread(void *(*run)(void *), void *argument) {
-    if (argument == NULL)
-        process.worker = run;
-    else
-        run(argument);
+/* A worker returns when its pipe is empty, and we call it again and again. */
+int fake_thread(void *(*run)(void *)) {
+    process.worker = run;
     return 0;
 }
 

@@ -41,7 +41,7 @@ int fake_stat(const char *name, struct stat *info);
 int fake_rename(const char *name, const char *new_name);
 int fake_statvfs(struct statvfs *info);
 int fake_clock(struct timespec *time);
-int fake_thread(void *(*run)(void *), void *argument);
+int fake_thread(void *(*run)(void *));
 int fake_pipe(int ends[2]);
 int fake_resolve(const char *port, struct addrinfo **result);
 int fake_socket(void);
@@ -67,7 +67,7 @@ int fake_poll(struct pollfd *fds, nfds_t count, int timeout_ms);
 #define stat(name, info)                  fake_stat(name, info)
 #define statvfs(name, info)               fake_statvfs(info)
 #define clock_gettime(clock, time)        fake_clock(time)
-#define pthread_create(id, how, run, arg) fake_thread(run, arg)
+#define pthread_create(id, how, run, arg) fake_thread(run)
 #define pipe(ends)                        fake_pipe(ends)
 #define getaddrinfo(host, port, how, out) fake_resolve(port, out)
 #define socket(...)                       fake_socket()
@@ -80,7 +80,6 @@ int fake_poll(struct pollfd *fds, nfds_t count, int timeout_ms);
 #define mkdir(...)                        0
 #define chdir(...)                        0
 #define sigaction(...)                    0
-#define pthread_detach(...)               0
 #define freeaddrinfo(...)                 0
 #define bind(...)                         0
 
