@@ -133,7 +133,8 @@ DISK_TEST_CASE(migration_needs_no_free_byte_or_inode, "tmpfs ext4") {
     expect_old_keys(node);
 }
 
-TEST_CASE(damaged_old_directory_is_refused_and_not_migrated) {
+/* The first start migrates the directory, and only then finds the damage. */
+TEST_CASE(damaged_old_directory_is_refused_until_the_loss_is_accepted) {
     const char *const damages[] = {"sed -i s/hello/jello/ a/03.log",
                                    "sed -i 1s/synced/sinced/ a/31.log",
                                    "rm a/31.log"};
@@ -142,11 +143,23 @@ TEST_CASE(damaged_old_directory_is_refused_and_not_migrated) {
     directory_copy("a", "old");
     for (size_t i = 0; i < COUNT(damages); i++) {
         directory_copy("old", "a");
-        MUST("%s", damages[i]);
+        MUST("%s && sed 1d a/03.log >records", damages[i]);
+        node_spawn(node);
+        expect_exit(node, 1, "accept-loss");
+        MUST("sed 1d a/03.data | cmp - records");
         expect_refused_start(node, "accept-loss");
     }
     MUST("touch a/accept-loss");
     expect_migration(node);
+    expect_old_keys(node);
+}
+
+/* Version 5 has set the damaged log aside, and has not renamed its copy yet. */
+TEST_CASE(salvage_that_version_5_has_begun_is_finished) {
+    struct node *node = old_standalone_new();
+
+    MUST("mv a/03.log a/03.salvage && touch a/03.corrupt");
+    node_start(node);
     expect_old_keys(node);
 }
 
