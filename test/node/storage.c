@@ -309,7 +309,7 @@ TEST_CASE(salvage_counts_what_is_cut_off_and_undoes_no_intact_write) {
     expect_read(node, "/key", "new-value");
     assert_int_equal(node_logged(node, text("all but %zu ", end - start)), 1);
 
-    /* Without a header, the last byte that is not zero marks the end. */
+    /* Without a header, the size of the file marks the end. */
     put(node, "/key", "last-value");
     node_kill(node);
     MUST("rm a/*.corrupt && touch a/accept-loss");
