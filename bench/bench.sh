@@ -430,6 +430,7 @@ measure_keys() {
         for n in $nodes; do
             finish "server$n" TERM
         done
+        rm -f "$dir"/server*/data/estoraje.index # As after a crash.
         timed start_nodes $nodes
         record 'seconds to start' estoraje "$seconds"
         record 'bytes of memory per key' estoraje \
@@ -502,6 +503,7 @@ case_cold() {
         measure_cold 4 60
         measure_cold 1024 6
         finish server1 TERM
+        rm -f "$dir/server1/data/estoraje.index" # As after a crash.
         drop_logs
         timed start_nodes 1
         record 'MB/s of a cold start' estoraje "$(calculate "1024 * $MIB / 1e6 / $seconds")"

@@ -139,6 +139,116 @@ TEST_CASE(long_start_logs_its_progress_every_ten_seconds) {
     MUST("[ $(grep -o 'still reading.*' a.log | uniq | wc -l) = 3 ]");
 }
 
+/* ---- The saved index */
+
+#define INDEX "a/estoraje.index"
+
+/* Start a node, and return true if it has read the value "unread". That read
+ * fails, so the node needs a second start. */
+static bool start_reads_values(struct node *node) {
+    node->prefix = "env UNREADABLE=unread";
+    node_spawn(node);
+    node->prefix = "";
+    WAIT_UNTIL(is_listening(node) || !process_is_running(node->pid));
+    if (process_is_running(node->pid))
+        return false;
+    expect_exit(node, 1, "cannot read");
+    node_start(node);
+    return true;
+}
+
+/* Return a stopped node with all kinds of entries in the log of "key". */
+static struct node *node_with_saved_index(void) {
+    struct node *node = node_run("");
+
+    put(node, key_in_log(7, 0), repeated('v', 4 * MIB));
+    put(node, key_in_log(7, 0), "compacted");
+    WAIT_UNTIL(node_metric(node, "log_bytes") < MIB);
+    put(node, key_in_log(7, 1), "unread");
+    put(node, key_in_log(7, 1), NULL);
+    http_expect(node, text("PUT %s", key_in_log(7, 2)),
+                "TTL: 3600\r\nContent-Type: a/b c\r\n", repeated('v', 100000),
+                200);
+    node_stop(node);
+    return node;
+}
+
+static void expect_saved_keys(const struct node *node) {
+    struct response head =
+        http_expect(node, text("HEAD %s", key_in_log(7, 2)), "", NULL, 200);
+
+    assert_string_equal(response_header(head, "Content-Type"), "a/b c");
+    assert_non_null(response_header(head, "TTL"));
+    expect_read(node, key_in_log(7, 0), "compacted");
+    expect_read(node, key_in_log(7, 1), NULL);
+    expect_read(node, key_in_log(7, 2), repeated('v', 100000));
+}
+
+TEST_CASE(only_the_first_start_after_a_stop_leaves_the_values_alone) {
+    struct node *node = node_with_saved_index();
+
+    assert_false(start_reads_values(node));
+    MUST("test ! -e " INDEX);
+    expect_saved_keys(node);
+    char *listing = http(node, "GET /?list&sizes", "", NULL).body;
+    double live_bytes = node_metric(node, "live_bytes");
+
+    node_kill(node);
+    assert_true(start_reads_values(node));
+    expect_read(node, "/?list&sizes", listing);
+    assert_true(node_metric(node, "live_bytes") == live_bytes);
+}
+
+TEST_CASE(log_is_read_if_it_or_its_saved_index_has_changed) {
+    const char *const changes[] = {
+        "rm " INDEX,
+        ": >" INDEX,
+        "truncate -s 2k " INDEX,
+        "sed -i 's,a/b c,a/b d,' " INDEX,
+        "sed -i '8s/ 0/ f/' " INDEX,
+        "cp earlier.index " INDEX,
+        "cp -p a/07.data copy && mv copy a/07.data",
+        "cp -p a/07.data copy && cp -p copy a/07.data",
+        "touch a/accept-loss"};
+    struct node *node = node_with_saved_index();
+
+    MUST("cp " INDEX " earlier.index");
+    for (size_t i = 0; i < COUNT(changes); i++) {
+        MUST("%s", changes[i]);
+        EXPECT(start_reads_values(node), "%s goes unnoticed", changes[i]);
+        expect_saved_keys(node);
+        node_stop(node);
+    }
+
+    /* A change to another log does not matter. */
+    MUST("touch a/08.data");
+    assert_false(start_reads_values(node));
+}
+
+TEST_CASE(stop_goes_without_a_saved_index_if_the_disk_is_full) {
+    struct node *node = node_with_saved_index();
+
+    node_fault(node, "root-reserve", true);
+    node_start(node);
+    node_stop(node);
+    MUST("test ! -e " INDEX);
+    assert_true(start_reads_values(node));
+    expect_saved_keys(node);
+}
+
+/* Each log stays below the limit on the size of a file, but the index does not.
+ */
+TEST_CASE(stop_succeeds_although_the_saved_index_cannot_be_written) {
+    struct node *node = node_new("a");
+
+    node->prefix = "sh -c 'ulimit -f 20 && exec \"$@\"' sh";
+    node_start(node);
+    http_expect_many(node, "PUT /key", "1", 1000, 200);
+    node_stop(node);
+    node_start(node);
+    http_expect_many(node, "GET /key", NULL, 1000, 200);
+}
+
 /* ---- Corruption */
 
 /* Only the last seconds before a crash may pass for a torn write. */
