@@ -140,7 +140,7 @@ FUZZ_SECONDS ?= 10
 FUZZ_CC = clang $(ALWAYS) -g $(SANITIZE)
 
 # Older sanitizers crash under address space randomization.
-fuzz: fuzz-http fuzz-import fuzz-peer fuzz-log fuzz-journal fuzz-view fuzz-etcd ## Fuzz the parsers (FUZZ_SECONDS=...)
+fuzz: fuzz-http fuzz-import fuzz-peer fuzz-log fuzz-journal fuzz-index fuzz-view fuzz-etcd ## Fuzz the parsers (FUZZ_SECONDS=...)
 fuzz-%: build/fuzzer
 	@mkdir -p build/$@ && TARGET=$* $$(setarch -R echo setarch -R 2>/dev/null) $< \
 	    -max_total_time=$(FUZZ_SECONDS) -timeout=30 -max_len=1024 -len_control=0 \

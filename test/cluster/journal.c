@@ -58,6 +58,40 @@ TEST_CASE(member_with_the_journal_of_another_is_refilled) {
     expect_refill_after("cp a/estoraje.journal $journal");
 }
 
+/* Let a standalone node merge the logs that some nodes have set aside, as the
+ * guide does. */
+static struct node *salvager_start(const char *names) {
+    struct node *salvager = node_new("salvager");
+
+    MUST("mkdir salvager && touch salvager/accept-loss && "
+         "for n in $(seq -w 0 31); do { echo; cat [%s]/$n.corrupt; } "
+         ">salvager/$n.data; done",
+         names);
+    node_start(salvager);
+    return salvager;
+}
+
+TEST_CASE(logs_that_all_have_set_aside_have_each_intact_commit) {
+    cluster_start_and_cut_power("abc");
+    MUST("sed -i '1s/journal/journam/' [abc]/estoraje.journal");
+    cluster_spawn("abc");
+    WAIT_UNTIL(is_unready_with(a, "accept-loss"));
+    assert_true(is_unready_with(a, "salvage"));
+    assert_int_equal(node_logged(a, "32 logs are now set aside"), 1);
+
+    MUST("touch a/accept-loss");
+    WAIT_UNTIL(node_logged(a, "is deleted; the files NN.corrupt") == 1);
+    batch_expect(salvager_start("abc"), keys);
+}
+
+TEST_CASE(log_with_a_damaged_header_is_set_aside_with_its_commits) {
+    cluster_start_and_cut_power("c");
+    MUST("sed -i '1s/open/opem/' c/07.data");
+    node_spawn(c);
+    expect_exit(c, 1, "07.corrupt");
+    MUST("grep -q %s c/07.corrupt", keys.prefix + 1);
+}
+
 TEST_CASE(member_that_cannot_set_all_logs_aside_changes_none) {
     cluster_start("abc");
     node_kill(c);
@@ -72,7 +106,7 @@ TEST_CASE(member_needs_no_journal_after_a_clean_stop) {
     batch_put(a, keys);
     char *view = file_read("a/view", NULL);
     node_stop(c);
-    MUST("rm c/estoraje.journal");
+    MUST("test ! -e c/estoraje.journal");
     cluster_add("c");
     assert_true(node_metric(c, "corrupt_logs") == 0);
     assert_string_equal(file_read("c/view", NULL), view);
@@ -81,7 +115,7 @@ TEST_CASE(member_needs_no_journal_after_a_clean_stop) {
 /* A program such as `jdupes -L` would turn equal files into links to one. That
  * does harm to those which a node changes in place. */
 static void expect_different_files(void) {
-    MUST("sha1sum [abc]/*.data [abc]/*.journal [abc]/generation >sums");
+    MUST("sha1sum $(ls [abc]/* | grep -E 'data|journal|generation') >sums");
     assert_string_equal(output("sort sums | uniq -Dw 40"), "");
 }
 

@@ -61,9 +61,13 @@
 #define HUGE          "\xf9" /* 66,000 times x, so two make a large value. */
 #define LAST_LINE     "\xfa" /* That of an export, for the text so far. */
 #define NEXT_PAGE     "\xfb" /* Zeros up to the next page of a journal. */
+#define SECTION(text) "\xfc" text END /* That of log 1 in a saved index. */
 
-/* rules.mk gives the server a journal with such small pages. */
-#define PAGE_BYTES 128
+#define ENCLOSING_MARKS "\xf1\xf2\xf3\xf4\xf5\xfc"
+
+/* rules.mk gives the server a journal of these small sizes. */
+#define JOURNAL_BYTES 16384
+#define PAGE_BYTES    128
 
 /* Every random number is ID, and so that is the id of the node a. */
 #define ID    "1111111111111111"
@@ -178,8 +182,21 @@ static const struct target {
            NEXT_PAGE COMMIT("5f", "1 2 39 1c\n" RECORD("5-1 1 x \n\n")
                                   "1 1 39 fa\n" LONG)
            NEXT_PAGE COMMIT("62", "1 2 55 50\n" FOUND)
-           NEXT_PAGE "00000000 30 64-5be07755 0 commit \n" LONG
+           NEXT_PAGE "00000000 30 64-5be07755 0 commit \n" LONG NEXT_PAGE
      RESTART GET("x") PUT RESTART WAIT WRITE "accept-loss\n" RESTART,
+     "\r\n\r\nfound"},
+
+    /* Without the index, the node would find the damage, and exit. */
+    {"index", false, true, CLIENT WRITE RESTART WAIT FULL,
+     WRITE LOG("01", "000001 shut 000000000090") FOUND "damage\n"
+     WRITE "estoraje.index\n"
+           SECTION("estoraje index 1 size 90 inode 0000000000000000 "
+                   "changed 0.0\n"
+                   HEADER("estoraje 6 01 5be07755 000001 shut 000000000090 ")
+                   "x 39 50 4b 7-1 0 \n"
+                   "y 89 7 7 5-1 1 0 7 5-1 1 y a/b\n")
+     RESTART GET("x") CLIENT "HEAD /x" HTTP "\r\n" GET("?list&sizes")
+     GET("_export") PUT WAIT,
      "\r\n\r\nfound"},
 
     {"view", true, true, CLIENT REQUEST STORED WRITE RESTART WAIT,
@@ -300,6 +317,18 @@ static void text_fill_page(struct text *text) {
     text_add(text, zeros, (PAGE_BYTES - file_bytes % PAGE_BYTES) % PAGE_BYTES);
 }
 
+/* Put the two slots of a saved index before the section of log 1. */
+static void text_seal_section(struct text *text, size_t start) {
+    const size_t slot_bytes = strlen("000000000000 000000000000 00000000\n");
+    size_t len = text->len - start;
+
+    text_insert(text, start, "%08llx\n", text_checksum(text, start));
+    text_insert(text, start, "%012llx ", len);
+    text_insert(text, start, "%012llx ", 2 * slot_bytes);
+    text_insert(text, start, "%08llx\n", 0);
+    text_insert(text, start, "%012llx 000000000000 ", 0);
+}
+
 /* Do what a mark asks for with the part of a text from `start` on. */
 static void text_seal(struct text *text, size_t start, char mark) {
     size_t len = text->len - start;
@@ -314,6 +343,8 @@ static void text_seal(struct text *text, size_t start, char mark) {
     } else if (mark == VIEW("")[0]) {
         text_insert(text, text->len, "checksum %08llx\n",
                     text_checksum(text, start));
+    } else if (mark == SECTION("")[0]) {
+        text_seal_section(text, start);
     } else {
         text_encode(text, start);
     }
@@ -335,7 +366,7 @@ static void text_expand(struct text *text) {
 
         if (byte == END[0]) {
             return;
-        } else if (byte >= RECORD("")[0] && byte <= BASE64("")[0]) {
+        } else if (strchr(ENCLOSING_MARKS, byte) != NULL && byte != '\0') {
             text_expand(text);
             text_seal(text, start, byte);
         } else if (byte == OP_ID[0] || byte == NOW[0]) {
@@ -402,13 +433,22 @@ int fake_access(const char *name) {
     return file_find(name) < 0 ? -1 : 0;
 }
 
+/* No input could guess a file's inode and time, which a saved index needs. */
+int fake_fstat(int fd, struct stat *info) {
+    int result = fstat(fd, info);
+
+    info->st_ino = 0;
+    info->st_ctim = (struct timespec){0};
+    return result;
+}
+
 /* A node that may not look its directory up takes it to be in place. */
 int fake_stat(const char *name, struct stat *info) {
     int slot = file_find(name);
 
     if (name[0] == '/')
         errno = EACCES;
-    return slot < 0 ? -1 : fstat(FIRST_FILE_FD + slot, info);
+    return slot < 0 ? -1 : fake_fstat(FIRST_FILE_FD + slot, info);
 }
 
 /* An empty `new_name` deletes the file. */
@@ -449,7 +489,12 @@ static void file_overwrite(struct text *text) {
         return;
     text->data[name_len] = '\0';
     int fd = fake_open(text->data, O_CREAT | O_TRUNC);
-    pwrite(fd, text->data + name_len + 1, text->len - name_len - 1, 0);
+    size_t len = text->len - name_len - 1;
+
+    /* A journal that ends with a whole page gets zeros up to its full size. */
+    if (strcmp(text->data, "estoraje.journal") == 0 && len % PAGE_BYTES == 0)
+        ftruncate(fd, JOURNAL_BYTES);
+    pwrite(fd, text->data + name_len + 1, len, 0);
     close(fd);
 }
 
@@ -558,10 +603,10 @@ static void salvage_check(void) {
         return;
     file_load("01.corrupt", &kept);
 
-    /* A replay may have changed an open log before the salvage. */
+    /* A replay may have changed an open log, and added to any other. */
     if (strstr(log_at_start.data, " open ") == NULL) {
-        assert(kept.len == log_at_start.len);
-        assert(memcmp(kept.data, log_at_start.data, kept.len) == 0);
+        assert(kept.len >= log_at_start.len);
+        assert(memcmp(kept.data, log_at_start.data, log_at_start.len) == 0);
     }
     longjmp(end_of_process, 1);
 }
@@ -902,7 +947,8 @@ int LLVMFuzzerInitialize(int *argc, char ***argv) {
         if (strcmp(targets[i].name, name) == 0)
             target = &targets[i];
     if (target == NULL) {
-        fputs("Set TARGET to http, import, peer, log, journal, view or etcd.\n",
+        fputs("Set TARGET to http, import, peer, log, journal, index, view or "
+              "etcd.\n",
               stderr);
         exit(2);
     }

@@ -38,6 +38,7 @@ void fake_free(void *memory);
 int fake_open(const char *name, int flags, ...);
 int fake_access(const char *name);
 int fake_stat(const char *name, struct stat *info);
+int fake_fstat(int fd, struct stat *info);
 int fake_rename(const char *name, const char *new_name);
 int fake_statvfs(struct statvfs *info);
 int fake_clock(struct timespec *time);
@@ -65,6 +66,7 @@ int fake_poll(struct pollfd *fds, nfds_t count, int timeout_ms);
 #define rename(name, new_name)            fake_rename(name, new_name)
 #define unlink(name)                      fake_rename(name, "")
 #define stat(name, info)                  fake_stat(name, info)
+#define fstat(fd, info)                   fake_fstat(fd, info)
 #define statvfs(name, info)               fake_statvfs(info)
 #define clock_gettime(clock, time)        fake_clock(time)
 #define pthread_create(id, how, run, arg) fake_thread(run)

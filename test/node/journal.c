@@ -333,6 +333,104 @@ TEST_CASE(torn_last_commit_is_left_out_and_logged) {
     assert_int_equal(node_logged(node, "unfinished write"), 0);
 }
 
+/* A whole journal is 32 MiB, and this one is nearly full of commits. */
+TEST_CASE(replay_needs_little_memory) {
+    struct node *node = node_prepare();
+    char *filler = repeated('v', FILLER_BYTES);
+
+    /* Otherwise, the sanitizer would keep all that the node frees. */
+    node->prefix = "env ASAN_OPTIONS=$ASAN_OPTIONS:quarantine_size_mb=0";
+    node_start(node);
+    size_t usual_kib = node_statistic(node, "status", "VmHWM:");
+    keys_put(node, LAP_VALUES - 1, filler);
+    node_cut_power(node);
+    node_start(node);
+    assert_in_range(node_statistic(node, "status", "VmHWM:"), 1,
+                    usual_kib + 16 * KIB);
+    keys_expect(node, LAP_VALUES - 1, filler);
+}
+
+TEST_CASE(replay_on_a_full_disk_says_that_the_journal_must_stay) {
+    struct node *node = node_with_journal();
+
+    keys_put(node, 10, "");
+    node_cut_power(node);
+    node_fault(node, "no-space", true);
+    expect_refused_start(node, "estoraje.journal must stay");
+    node_fault(node, "no-space", false);
+    node_start(node);
+    keys_expect(node, 10, "");
+}
+
+/* ---- A stop */
+
+static bool has_journal(void) {
+    return access(JOURNAL, F_OK) == 0;
+}
+
+TEST_CASE(stop_deletes_the_journal) {
+    struct node *node = node_with_journal();
+
+    keys_put(node, 10, "");
+    node_stop(node);
+    assert_false(has_journal());
+    keys_expect_after_cut(node, 10, "");
+    assert_int_equal(node_logged(node, "journal"), 0);
+}
+
+/* A full btrfs refuses even to overwrite a header. */
+TEST_CASE(stop_that_cannot_shut_the_logs_keeps_the_journal_and_fails) {
+    struct node *node = node_with_journal();
+
+    keys_put(node, 10, "");
+    node_fault(node, "no-space", true);
+    kill(node->pid, SIGTERM);
+    expect_exit(node, 1, "estoraje.journal must stay");
+    node_fault(node, "no-space", false);
+    assert_true(has_journal());
+    keys_expect_after_cut(node, 10, "");
+}
+
+TEST_CASE(stop_does_not_delete_a_file_that_has_replaced_the_journal) {
+    struct node *node = node_with_journal();
+
+    keys_put(node, 10, "");
+    MUST("echo precious >new && mv new " JOURNAL);
+    kill(node->pid, SIGTERM);
+    expect_exit(node, 1, JOURNAL " has been");
+    assert_string_equal(file_read(JOURNAL, NULL), "precious\n");
+    keys_expect_after_cut(node, 10, "");
+}
+
+TEST_CASE(logs_that_are_copied_back_after_a_stop_get_no_later_write) {
+    struct node *node = node_with_journal();
+
+    put(node, "/key", "copied");
+    MUST("mkdir copy && cp a/*.data copy");
+    put(node, "/key", NULL);
+    node_stop(node);
+    MUST("cp copy/* a");
+    expect_refused_start(node, "accept-loss");
+    MUST("touch a/accept-loss");
+    node_start(node);
+    expect_read(node, "/key", "copied");
+}
+
+TEST_CASE(disk_that_refuses_headers_gets_no_syncs) {
+    struct node *node = node_with_journal();
+
+    node_stop(node);
+    node_fault(node, "no-space", true);
+    node_start(node);
+    pass_time(2);
+    node_fault(node, "traced-syncs", true);
+    pass_time(5);
+    assert_int_equal(sync_count(""), 0);
+
+    node_fault(node, "no-space", false);
+    WITHIN_MINUTES(1, has_journal());
+}
+
 /* ---- A journal that is lost. Each of these keys has a log of its own. */
 
 #define LOST_KEYS 5
@@ -344,11 +442,11 @@ static const struct damage {
     {.command = "rm $journal"},
     {.command = ": >$journal"},
     {.command = "truncate -s 12k $journal", .intact_keys = 2},
+    {.command = "truncate -s 31M $journal", .intact_keys = LOST_KEYS},
     {.command = "truncate -s 0 $journal && truncate -s 32M $journal"},
     {.command = "cp b/estoraje.journal $journal"},
     {.command = "cp earlier.journal $journal"},
-    {.flipped_text = "estoraje 6 journal", .intact_keys = LOST_KEYS},
-    {.flipped_text = "precious", .intact_keys = LOST_KEYS - 1}};
+    {.flipped_text = "estoraje 6 journal", .intact_keys = LOST_KEYS}};
 
 static void journal_damage(struct damage damage) {
     if (damage.command != NULL)
@@ -366,8 +464,8 @@ static struct node *node_that_needs_its_journal(void) {
     put(other, "/stranger", "1");
     node_kill(other);
     put(node, "/synced", "1");
-    node_stop(node);
     MUST("cp " JOURNAL " earlier.journal");
+    node_stop(node);
 
     node_start(node);
     for (int i = 0; i < LOST_KEYS; i++)
@@ -384,8 +482,14 @@ TEST_CASE(lost_journal_is_refused_after_a_crash_until_the_loss_is_accepted) {
     for (size_t i = 0; i < COUNT(damages); i++) {
         directory_copy("crashed", "a");
         journal_damage(damages[i]);
-        expect_refused_start(node, "accept-loss");
+        node_spawn(node);
+        expect_exit(node, 1, "accept-loss");
         assert_int_equal(node_logged(node, JOURNAL), 1);
+
+        /* The first start has replayed what it could. */
+        assert_int_equal(occurrences(output("cat a/*.data"), "precious"),
+                         damages[i].intact_keys);
+        expect_refused_start(node, "accept-loss");
 
         MUST("touch a/accept-loss");
         node_start(node);
@@ -409,10 +513,13 @@ TEST_CASE(accepting_the_loss_of_a_journal_keeps_all_that_the_logs_have) {
     keys_expect(node, 100, "");
 }
 
-TEST_CASE(lost_journal_does_not_matter_after_a_clean_stop) {
+/* Version 6.0 has left its journal behind at each stop. */
+TEST_CASE(leftover_journal_does_not_matter_after_a_clean_stop) {
     struct node *node = node_that_needs_its_journal();
 
+    MUST("cp " JOURNAL " leftover");
     node_stop(node);
+    MUST("mv leftover " JOURNAL);
     node_cut_power(node);
     directory_copy("a", "stopped");
     for (size_t i = 0; i < COUNT(damages); i++) {
@@ -427,6 +534,40 @@ TEST_CASE(lost_journal_does_not_matter_after_a_clean_stop) {
     }
 }
 
+TEST_CASE(log_with_a_damaged_header_is_salvaged_with_its_commits) {
+    struct node *node = node_with_journal();
+
+    put_into_log(node, 7, 3, "synced");
+    node_stop(node);
+    node_start(node);
+    put(node, key_in_log(7, 0), NULL);
+    put(node, key_in_log(7, 1), "committed");
+    node_cut_power(node);
+    MUST("sed -i '1s/./?/g' a/07.data");
+    expect_refused_start(node, "accept-loss");
+
+    MUST("touch a/accept-loss");
+    node_start(node);
+    expect_read(node, key_in_log(7, 0), NULL);
+    expect_read(node, key_in_log(7, 1), "committed");
+    expect_read(node, key_in_log(7, 2), "synced");
+}
+
+/* The commit with "older" is from the file before the compaction. */
+TEST_CASE(commit_from_an_earlier_file_does_no_harm_to_a_log_without_header) {
+    struct node *node = node_with_journal();
+    char *newer = repeated('n', 40000);
+
+    put(node, key_in_log(7, 0), "older");
+    put(node, key_in_log(7, 0), repeated('v', 2 * MIB));
+    put(node, key_in_log(7, 0), newer);
+    WAIT_UNTIL(!node_stores(node, "older"));
+    node_kill(node);
+    MUST("sed -i '1s/./?/g' a/07.data && touch a/accept-loss");
+    node_start(node);
+    expect_read(node, key_in_log(7, 0), newer);
+}
+
 TEST_CASE(copies_of_the_logs_of_a_running_node_open_alone) {
     struct node *node = node_with_journal(), *copy = node_new("b");
 
@@ -437,10 +578,6 @@ TEST_CASE(copies_of_the_logs_of_a_running_node_open_alone) {
 }
 
 /* ---- A disk without room */
-
-static bool has_journal(void) {
-    return access(JOURNAL, F_OK) == 0;
-}
 
 DISK_TEST_CASE(node_works_without_room_for_a_journal_and_creates_it_later,
                EVERYWHERE) {
@@ -556,6 +693,69 @@ TEST_CASE(copy_of_a_running_node_opens_without_its_last_writes) {
     assert_int_equal(node_logged(node, "has not stopped cleanly"), 1);
     assert_int_equal(node_logged(node, "unfinished write"), 1);
     expect_read(node, "/key", "copied");
+}
+
+/* Make node a's directory a copy that has its logs from before any key of log 7
+ * was written, and a journal that lacks the second of three such commits. */
+static struct node *node_with_holes(void) {
+    struct node *node = node_with_journal();
+
+    put(node, "/key", "copied");
+    MUST("mkdir copy && cp a/*.data a/id copy");
+    put(node, key_in_log(7, 0), "first");
+    put(node, key_in_log(7, 1), "missed");
+    put(node, key_in_log(7, 2), "third");
+    put(node, key_in_log(8, 0), "elsewhere");
+    node_kill(node);
+    journal_flip_bit("missed");
+    MUST("cp " JOURNAL " copy && rm -r a && mv copy a");
+    return node;
+}
+
+TEST_CASE(journal_with_holes_is_replayed_up_to_the_first_gap_of_each_log) {
+    struct node *node = node_with_holes();
+
+    node_start(node);
+    assert_int_equal(node_logged(node, JOURNAL " has holes"), 1);
+    assert_int_equal(node_logged(node, "07.data has an unfinished write"), 1);
+    node_restart(node);
+    expect_read(node, "/key", "copied");
+    expect_read(node, key_in_log(7, 0), "first");
+    expect_read(node, key_in_log(7, 2), NULL);
+    expect_read(node, key_in_log(8, 0), "elsewhere");
+}
+
+/* The first start replays the journal, and is refused. */
+TEST_CASE(accepting_a_loss_keeps_the_commits_behind_a_hole) {
+    struct node *node = node_with_holes();
+
+    MUST("truncate -s 1M " JOURNAL);
+    node_spawn(node);
+    expect_exit(node, 1, "accept-loss");
+    MUST("rm " JOURNAL " && touch a/accept-loss");
+    node_start(node);
+    expect_read(node, key_in_log(7, 0), "first");
+    expect_read(node, key_in_log(7, 2), "third");
+}
+
+/* The copier takes the journal in pieces, and the commits overtake it. */
+TEST_CASE(slow_copy_of_a_busy_node_opens) {
+    struct node *node = node_with_journal(), *copy = node_new("b");
+
+    keys_put(node, 100, "before");
+    MUST("mkdir b && cp a/0*.data a/id b");
+    for (int piece = 0; piece < 4; piece++) {
+        MUST("dd if=" JOURNAL " bs=1M skip=%d count=1 status=none >>pieces",
+             piece);
+        for (int i = 0; i < 300; i++)
+            put(node, text("/during/%d", i), "1");
+    }
+    MUST("tail -c +%zu " JOURNAL " | cat pieces - >b/estoraje.journal",
+         4 * MIB + 1);
+    MUST("cp a/[123]*.data b");
+    node_start(copy);
+    assert_int_equal(node_logged(copy, "has holes"), 1);
+    keys_expect(copy, 100, "before");
 }
 
 TEST_CASE(node_whose_files_must_be_small_works_without_a_journal) {

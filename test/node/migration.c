@@ -93,9 +93,11 @@ TEST_CASE(old_directory_keeps_its_keys_and_etags) {
     expect_migration(node);
     assert_int_equal(node_logged(node, "unfinished write"), 1);
     assert_int_equal(node_logged(node, "an existing store"), 1);
+    assert_int_equal(node_logged(node, "migrating a from version 5"), 1);
     expect_old_keys(node);
     put(node, "/new", "1");
     node_restart(node);
+    assert_int_equal(node_logged(node, "migrating"), 0);
     expect_old_keys(node);
     expect_read(node, "/new", "1");
 }
@@ -108,6 +110,19 @@ TEST_CASE(old_member_keeps_its_id_view_and_generation) {
     MUST(
         "cmp a/view old/view && head -n 1 a/generation | cmp - old/generation");
     assert_string_equal(file_read("a/id", NULL), "0aaaaaaaaaaaaaaa a");
+}
+
+TEST_CASE(old_directory_that_does_not_fit_the_flags_is_not_migrated) {
+    struct node *node = old_member_new();
+    const char *etcd = node->flags;
+
+    node->flags = "";
+    expect_refused_start(node, "belongs to a cluster");
+    node->flags = text("%s -name b", etcd);
+    expect_refused_start(node, "belongs to the node a");
+    node->flags = etcd;
+    MUST("echo damage >a/view");
+    expect_refused_start(node, "view is corrupt");
 }
 
 TEST_CASE(copies_of_old_logs_open_alone) {
@@ -238,33 +253,69 @@ TEST_CASE(version_5_refuses_a_new_directory) {
     expect_refused_start(node, "a/id");
 }
 
+/* Let the server with one prefix fill a directory and end, and let the server
+ * with another prefix open it. */
+static void expect_whole_directory(struct node *node, const char *writer,
+                                   void (*end)(struct node *),
+                                   const char *reader) {
+    node->prefix = writer;
+    node_start(node);
+    http_expect_many(node, "PUT /", "small", 300, 200);
+    http_expect_many(node, "DELETE /", NULL, 100, 200);
+    put(node, "/large", repeated('v', MIB));
+    char *tag = response_header(http(node, "GET /299", "", NULL), "ETag");
+    char *version = http(node, "GET /", "", NULL).body;
+    end(node);
+
+    node->prefix = reader;
+    node_start(node);
+    assert_string_not_equal(http(node, "GET /", "", NULL).body, version);
+    http_expect(node, "GET /299", text("If-None-Match: %s\r\n", tag), NULL,
+                304);
+    for (int i = 0; i < 300; i++)
+        expect_read(node, text("/%d", i), i < 100 ? NULL : "small");
+    expect_read(node, "/large", repeated('v', MIB));
+    node_stop(node);
+    MUST("rm -r a");
+}
+
 static void expect_whole_directories_of(const char *commit) {
     char *old_prefix = old_server(commit);
     struct node *node = node_new("a");
 
-    for (int is_killed = 0; is_killed <= 1; is_killed++) {
-        node->prefix = old_prefix;
-        node_start(node);
-        http_expect_many(node, "PUT /", "small", 300, 200);
-        http_expect_many(node, "DELETE /", NULL, 100, 200);
-        put(node, "/large", repeated('v', MIB));
-        char *tag = response_header(http(node, "GET /299", "", NULL), "ETag");
-        if (is_killed == 1)
-            node_kill(node);
-        else
-            node_stop(node);
-        MUST("test -e a/00.log");
+    expect_whole_directory(node, old_prefix, node_stop, "");
+    expect_whole_directory(node, old_prefix, node_kill, "");
+}
 
-        node->prefix = "";
-        node_start(node);
-        http_expect(node, "GET /299", text("If-None-Match: %s\r\n", tag), NULL,
-                    304);
-        for (int i = 0; i < 300; i++)
-            expect_read(node, text("/%d", i), i < 100 ? NULL : "small");
-        expect_read(node, "/large", repeated('v', MIB));
-        node_stop(node);
-        MUST("rm -r a");
-    }
+TEST_CASE(directories_of_version_6_0_open_whole) {
+    char *old_prefix = old_server(VERSION_6_0);
+    struct node *node = node_new("a");
+
+    expect_whole_directory(node, old_prefix, node_stop, "");
+    expect_whole_directory(node, old_prefix, node_kill, "");
+    node_fault(node, "noted-syncs", true);
+    expect_whole_directory(node, old_prefix, node_cut_power, "");
+}
+
+TEST_CASE(version_6_0_opens_a_directory_after_a_stop) {
+    expect_whole_directory(node_new("a"), "", node_stop,
+                           old_server(VERSION_6_0));
+}
+
+/* Version 6.0 leaves the saved index where it is. */
+TEST_CASE(saved_index_is_void_once_version_6_0_has_run) {
+    char *old_prefix = old_server(VERSION_6_0);
+    struct node *node = node_run("");
+
+    put(node, "/key", "1");
+    node_stop(node);
+    node->prefix = old_prefix;
+    node_start(node);
+    put(node, "/key", NULL);
+    node_stop(node);
+    node->prefix = "";
+    node_start(node);
+    expect_read(node, "/key", NULL);
 }
 
 TEST_CASE(directories_of_version_5_10_open_whole) {

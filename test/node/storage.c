@@ -421,7 +421,7 @@ TEST_CASE(salvage_counts_what_is_cut_off_and_undoes_no_intact_write) {
 
     /* Without a header, the size of the file marks the end. */
     put(node, "/key", "last-value");
-    node_kill(node);
+    node_stop(node);
     MUST("rm a/*.corrupt && touch a/accept-loss");
     MUST("sed -i 's/estoraje/damaged!/; s/last-value/lost-value/' %s", path);
     end = records_end();
@@ -671,7 +671,7 @@ static void expect_no_loss_after_failed_small_syncs(const char *mkfs) {
         if (process_is_running(node->pid))
             node_stop(node);
         else
-            expect_exit(node, 1, "check the disk");
+            expect_exit(node, 1, "free space");
         MUST("%s " REMOUNT, on_disk);
         node_start(node);
         for (int i = 0; i < 20; i++)
@@ -716,6 +716,17 @@ TEST_CASE(file_system_that_cannot_sync_a_directory_is_refused) {
     node_fault(node, "no-directory-sync", true);
     node_spawn(node);
     expect_exit(node, 1, "this file system will not do");
+}
+
+/* Some volumes of a Mac refuse F_FULLFSYNC in this way. */
+TEST_CASE(file_system_that_refuses_each_sync_is_named_once) {
+    struct node *node = node_with_a_key("");
+
+    node_stop(node);
+    node_fault(node, "no-full-sync", true);
+    expect_refused_start(node, "F_FULLFSYNC");
+    assert_int_equal(node_logged(node, strerror(ENOTTY)), 1);
+    assert_int_equal(node_logged(node, "permissions"), 0);
 }
 
 /* On macOS, fsync() leaves the data in the disk's own cache. We build a server
@@ -858,7 +869,7 @@ DISK_TEST_CASE(logs_that_are_copied_under_a_node_are_left_alone,
             else
                 next_second();
             expect_exit(node, 1, "a/00.data has been");
-            MUST("diff -r old a/");
+            MUST("diff -r %s old a/", source == CRASHED ? "" : "-x *.journal");
 
             node_start(node);
             http_expect_many(node, "GET /key", NULL, 300, 200);

@@ -7,6 +7,7 @@
  *
  *     failing-sync, failing-write, failing-read   the call fails with EIO
  *     no-directory-sync                           fsync() fails with EINVAL
+ *     no-full-sync                                any sync fails with ENOTTY
  *     no-directory-lock                           so does a directory's lock
  *     failing-log-sync                            a log's sync fails with EIO
  *     hanging-sync, hanging-read                  the call waits while it is on
@@ -293,6 +294,8 @@ static int descriptor_sync(int fd, const char *call) {
     }
     if (is_on("no-directory-sync") && is_directory(fd))
         return failure(EINVAL);
+    if (is_on("no-full-sync"))
+        return failure(ENOTTY);
     if (is_on("slow-sync"))
         sleep(SLOW_SECONDS);
     hang_if("hanging-sync");
