@@ -38,6 +38,7 @@ static void choose_settings(bool is_calm) {
     tuning.slice_bytes = (uint64_t)PICK(1, 200, 5000);
     tuning.page_bytes = (uint64_t)PICK(1, 60, 100, 5000);
     tuning.journal_bytes = (uint64_t)PICK(2048, 4096, 16384);
+    tuning.checkpoint_interval = (uint64_t)PICK(MS, 300 * MS, 10 * SECOND);
     tuning.places_at_random = one_in(4);
 
     /* A calm run promises its clients that they need not wait. */
