@@ -167,8 +167,27 @@ TEST_CASE(emptied_etcd_gets_its_view_back) {
     load_stop();
 
     load_start("abc", MOVING);
-    assert_string_equal(etcd_view(), "");
+    WAIT_UNTIL(strstr(etcd_view(), "no view") != NULL);
     follow_advice_and_finish();
+}
+
+static long etcd_log_length(void) {
+    char *line = etcdctl("endpoint status -w fields | grep '^.RaftIndex'");
+
+    return strtol(strchr(line, ':') + 1, NULL, 10);
+}
+
+TEST_CASE(members_rarely_add_to_the_log_of_an_etcd_without_their_view) {
+    cluster_start("ab");
+    etcdctl("del estoraje/view");
+    WAIT_UNTIL(strstr(etcd_view(), "no view") != NULL);
+    await_etcd(b, false);
+
+    int64_t began_at = now_ms();
+    long length = etcd_log_length();
+    sleep_ms(6 * MOMENT_MS);
+    long added = etcd_log_length() - length;
+    assert_in_range(added, 0, 2 * (2 + (now_ms() - began_at) / 20000));
 }
 
 /* In the snapshot, c has not joined yet. It must not conclude that it has been
@@ -513,14 +532,18 @@ TEST_CASE(founder_keeps_its_id_while_its_proposal_is_in_doubt) {
     struct node *node = node_new("a");
     int port = port_reserve();
     int listener = port_listen(port);
+    const char *no_view =
+        "HTTP/1.0 200 OK\r\n\r\n{\"responses\":[{\"response_range\":{}}]}";
     char *ids[2];
 
     node->flags = text("-etcd http://127.0.0.1:%d", port);
-    node_fault(node, "stopped-clock", true); /* It then asks only once. */
+    node_fault(node, "stopped-clock", true); /* It asks when we say. */
     for (size_t i = 0; i < COUNT(ids); i++) {
         node_spawn(node);
-        impostor_answer(listener, "HTTP/1.0 200 OK\r\n\r\n"
-                                  "{\"responses\":[{\"response_range\":{}}]}");
+        impostor_answer(listener, no_view);
+        await_etcd(node, true);
+        MUST("printf %%3s >>time-passed");
+        impostor_answer(listener, no_view);
         impostor_answer(listener, "");
         node_kill(node);
         ids[i] = file_read("a/id", NULL);

@@ -356,8 +356,9 @@ TEST_CASE(errors_lead_out_of_the_removal_of_two_dead_nodes) {
     MUST("rm -r d e");
     d->flags = e->flags = text("%s -replace", d->flags);
     cluster_spawn("de");
-    WAIT_UNTIL(node_logged(a, "accept-loss") > 0);
-    MUST("touch d/accept-loss");
+    WAIT_UNTIL(is_unready_with(d, "accept-loss"));
+    WAIT_UNTIL(is_unready_with(e, "accept-loss"));
+    MUST("touch d/accept-loss e/accept-loss");
     cluster_settle();
     assert_true(node_logged(d, "cancels the removal") > 0);
     expect_read(b, key, "value");
@@ -435,13 +436,14 @@ static double cluster_start_with_records(void) {
 TEST_CASE(sizes_show_what_a_join_and_a_removal_have_yet_to_bring) {
     double all_bytes = cluster_start_with_records();
 
-    cluster_kill("bc");
+    node_fault(d, "root-reserve", true); /* A full disk holds the join up. */
     node_spawn(d);
     WAIT_UNTIL(is_listening(d) && node_metric(d, "missing_bytes") > 0);
     double share_bytes = node_metric(d, "missing_bytes");
     await_sizes(d, 0, share_bytes);
     await_sizes(a, all_bytes, 0);
-    cluster_add("bc");
+    node_fault(d, "root-reserve", false);
+    cluster_settle();
     await_sizes(d, share_bytes, 0);
 
     /* The partitions that d gains are on a, b and c. */

@@ -280,7 +280,9 @@ TEST_CASE(one_range_is_served_and_any_other_is_ignored) {
           {"PUT /key", "", 200, text("a%s", repeated('b', MIB))},
           {"GET /key", RANGE("1-") IF_NONE_MATCH("x"), 206, repeated('b', MIB)},
           {"PUT /key", "", 200, ""},
-          {"GET /key", RANGE("-1"), 416});
+          {"GET /key", RANGE("-5"), 200, ""},
+          {"GET /key", RANGE("-0"), 416},
+          {"GET /key", RANGE("0-"), 416});
 }
 
 /* A large value is judged by its first line alone, so this table runs twice.

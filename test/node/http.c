@@ -322,7 +322,13 @@ static void expect_for_host(const struct node *node, const char *host,
     struct response response = http_finish(connection);
     EXPECT(response.status == status, "%s for the host %s got %d %s", line,
            host, response.status, response.body);
-    assert_true(is_one_line(response.body) || status != 403);
+    if (status != 403)
+        return;
+
+    /* Behind a proxy, -host would move the node out from behind it. */
+    assert_true(is_one_line(response.body));
+    assert_non_null(strstr(response.body, "proxy"));
+    assert_null(strstr(response.body, "-host"));
 }
 
 /* The owner of a web page can point the page's name at 127.0.0.1. A browser
