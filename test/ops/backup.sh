@@ -11,7 +11,7 @@ out=/run/out
 mkdir $out && mount -t tmpfs -o size=64m none $out
 on e "$(code 'enable --now estoraje-backup')"
 mkdir /run/e/var/tmp
-export backup=/run/backup logs=/run/logs
+export backup=/run/backup
 
 # backup_succeeds KEYS URL...: The result becomes $backup.
 backup_succeeds() {
@@ -152,18 +152,30 @@ run ip address delete ::1 dev lo
 write_keys a new
 run curl -f -X DELETE 10.0.0.1:8000/photos/1
 
-# The node starts late, so that curl has to retry.
-on e "estoraje() { sleep 1 && exec estoraje \"\$@\"; }
-    $(code 'scratch=$(')
-    $(code 'prefix=photos/') && $(code 'rm -r $scratch')"
+# The node starts late, so that the block has to wait.
+on e "estoraje() { sleep 1 && exec estoraje \"\$@\"; }; $(code 'prefix='\'photos); $(code 'scratch-XXXXXX')"
+restore=$(code 'before-restore-X')
+on e "backup=$(sed -n 's/^the keys are in //p' /run/output); $restore"
 run sh -c 'curl -fI 10.0.0.2:8000/photos/1 | grep "^TTL: 8"'
 run has_keys b new
 
 step "A restore merges"
 run curl -f -d later 10.0.0.1:8000/later
-on e "$(code '-T $backup 10.0.0.1') | grep -x 'imported 201 keys'"
+on e "$restore"
+cp /run/output /run/restored
+run grep -x 'imported 201 keys' /run/restored
 run has_keys b good
 run prints later curl -s 10.0.0.2:8000/later
+
+step "Restoring the file that it has saved undoes that"
+on e "backup=$(sed -n 's/ has 202 keys$//p' /run/restored); $restore"
+run has_keys b new
+
+step "The survivors win, and only the missing keys come from the backup"
+run curl -f -X DELETE '10.0.0.1:8000/key[1-7]'
+on e "$restore"
+on e "backup=$(sed -n 's/ has 195 keys$//p' /run/output); $restore"
+run prints '7 good 193 new' sh -c "curl -s -w '\n' '10.0.0.2:8000/key[1-200]' | uniq -c | xargs"
 
 step "Going back in time, on fewer nodes, and after a backup that has failed"
 write_keys a new
@@ -171,11 +183,11 @@ unit_fails
 run prints 'estoraje-backup estoraje-backup.timer' list_due_units
 on e "$(code 'stop estoraje-backup')"
 run prints '' list_due_units
-on 'a b c' "$(code 'old=~')"
+on 'a b c' "$(code 'mkdir -m 750')"
 on a "$(code 'del estoraje/view')"
 on 'a b' "$(code 'systemctl start estoraje')"
 eventually is_healthy 'a b'
-on e "$(code '-T $backup 10.0.0.1')"
+on e "$restore"
 run has_keys b good
 run prints '' curl -s 10.0.0.2:8000/later
 on e "$(code 'start estoraje-backup.timer')"
@@ -183,13 +195,13 @@ run prints estoraje-backup.timer list_due_units
 
 step "Salvaging one log in a directory of its own"
 log=/run/stopped.data
-cp /run/a/old-*/07.data $log
+cp /run/a/estoraje-old/07.data $log
 keys=$(grep -ao 'key[0-9]*' $log | sort -u)
 intact=$(($(echo "$keys" | wc -l) - 1))
-mkdir $logs
-sed "s/ $(echo "$keys" | head -n 1) / damage /" $log >$logs/07.data
-on e "($(code '-dataPath $logs')) >/run/copied"
-run grep -x "imported $intact keys" /run/copied
+mkdir -p /run/e/aside/a
+sed "s/ $(echo "$keys" | head -n 1) / damage /" $log >/run/e/aside/a/07.corrupt
+on e "numbers=07; $(code 'salvage-XXXXXX')"
+on e "tail -n 1 $(sed -n 's/^the keys are in //p' /run/output) | grep ': $intact keys'"
 
 step "A backup that breaks off at a lost partition names the cure"
 on b 'systemctl stop estoraje && rm /var/lib/private/estoraje/07.data && systemctl start estoraje'

@@ -4,13 +4,26 @@
 NEEDS='promtool:prometheus zsh'
 . test/support/machines.sh
 
-# replace MACHINES [TEXT]: Lose their disks, and start them again. Their messages then have TEXT.
+# replace MACHINES [TEXT]: Empty their directories, and start them again. Their messages then have TEXT.
 replace() {
-    on "$1" "systemctl stop estoraje && $(code '-type f -delete') && rm /var/estoraje.log"
+    on "$1" "$(code 'mkdir -m 750')"
+    on "$1" 'test -e ~/estoraje-old/00.data && rm -r ~/estoraje-old /var/estoraje.log'
     on "$1" "$(code '$/ -replace/')"
     for name in $1; do eventually grep "${2-refilling}" "/run/$name/var/estoraje.log"; done
-    on "$1" "$(code 's/ -replace//')"
+    on "$1" "$(code "s/ -replace//g'")"
     on "$1" '! grep -e -replace /etc/default/estoraje'
+}
+
+# salvage MACHINES: Gather their logs on a, merge those that a has named, and restore the result.
+salvage() {
+    numbers=$(grep -o "$(code 'salvage the logs')[ 0-9]*" /run/a/var/estoraje.log | tail -n 1 | tr -d a-z)
+    rm -rf /run/a/aside
+    for name in $1; do
+        mkdir -p "/run/a/aside/$name"
+        run cp "/run/$name/var/lib/private/estoraje"/*.corrupt "/run/a/aside/$name"
+    done
+    on a "numbers='$numbers'; $(code 'salvage-XXXXXX')"
+    on a "backup=$(sed -n 's/^the keys are in //p' /run/output); $(code 'before-restore-X')"
 }
 
 # lose_journal MACHINES: Crash their nodes, delete their journals, and start them again.
@@ -72,18 +85,9 @@ run has_keys b old
 step "Deleting a prefix that has no keys"
 on a "prefix=old/; $delete_prefix"
 
-# paste_into SHELL COMMANDS: An interactive shell goes on after an error.
-paste_into() {
-    case $1 in
-    zsh) paste_into_zsh "$2" ;;
-    *) printf '%s\n' "$2" | setsid -w "$1" -i ;;
-    esac
-}
-
-step "An unset or empty prefix deletes nothing, not even the keys of an earlier listing"
+step "An unset or empty prefix deletes nothing"
 for shell in bash dash zsh; do
     for setting in 'unset prefix' prefix=; do
-        echo key1 >keys
         paste_into $shell "$setting
 $delete_prefix
 echo status \$?" >/run/pasted 2>&1
@@ -127,7 +131,7 @@ eventually is_healthy 'a b c'
 step "A node whose flags lack -etcd does not start"
 on d "$(code 'systemctl enable' | sed 's/-name a .*2379/-name d -host 10.0.0.4/')"
 eventually grep 'require -etcd' /run/d/var/estoraje.log
-on d 'systemctl stop estoraje'
+on d 'systemctl stop estoraje && rm /etc/default/estoraje'
 run prints 'a b c' list_names
 
 step "Adding a node, whose missing bytes show while its full disk holds up the move"
@@ -167,7 +171,7 @@ step "A corrupt log"
 on b 'systemctl stop estoraje && sed -i s/old/bad/ /var/lib/private/estoraje/07.data &&
     systemctl start estoraje'
 eventually is_healthy 'a b c'
-clean_up="$(code 'aside=') && $(code 'rm -r $aside')"
+clean_up="$(code 'aside=') && $(code 'rm -r "${aside')"
 run prints 1 count_corrupt /run/b
 on b "$clean_up"
 run prints 0 count_corrupt /run/b
@@ -205,9 +209,9 @@ eventually is_healthy 'a b c'
 
 step "Two lost replicas"
 eventually prints 200 sh -c 'cat /run/a/var/lib/private/estoraje/*.data | grep -cx new'
-replace 'b c'
-eventually sh -c 'curl -s 10.0.0.1:8000/_ready | grep accept-loss'
-on b "$(code 'touch /var')"
+replace 'b c' "$(code 'too few members')"
+eventually asks_for_consent
+on 'b c' "$(code 'touch /var')"
 eventually is_healthy 'a b c'
 run has_keys c new
 
@@ -228,31 +232,43 @@ eventually asks_for_consent
 on b "$(code 'touch /var')"
 eventually is_healthy 'a b c'
 mkdir /run/a/var/tmp
-on a "$(code 'salvage-XXXXXX')
-    $(code '-dataPath $logs')"
+salvage 'a b c'
 
 # In each of the two logs, the key of the damaged record has gone back to an older value.
 run prints 198 sh -c "curl -s -w '\n' '10.0.0.2:8000/key[1-200]' | grep -cx newer"
 on 'a b c' "$clean_up"
 
-step "All nodes have lost their journals in a crash"
-write_keys a newest
-eventually prints 200 sh -c 'cat /run/a/var/lib/private/estoraje/*.data | grep -acx newest'
-lose_journal 'a b c'
-eventually all_run
-eventually asks_for_consent
+# Node a misses the last writes and deletes, so its files alone would not do.
+step "All of five nodes have lost their journals in a crash"
+for name in d e; do
+    on $name 'rm -f /var/lib/private/estoraje/* && systemctl start estoraje'
+    eventually sh -c "curl -s $(host $name):8000/_ready | grep -x ok"
+done
+eventually is_healthy 'a b c d e'
+run curl -f -d deleted '10.0.0.1:8000/doomed[1-50]'
+run kill -STOP "$(cat /run/a/var/estoraje.pid)"
+write_keys b newest
+run curl -f -X DELETE '10.0.0.2:8000/doomed[1-50]'
+lose_journal 'a b c d e'
+eventually prints 160 count_corrupt /run/[a-e]/var/lib
+eventually grep "salvage the logs $(seq -s ' ' -w 0 31)" /run/a/var/estoraje.log
 on b "$(code 'touch /var')"
-eventually is_healthy 'a b c'
+eventually is_healthy 'a b c d e'
 run prints '' curl -s '10.0.0.1:8000/?list'
-on a "$(code 'salvage-XXXXXX' | sed "s/07 12/$(code 'seq -w')/")
-    $(code '-dataPath $logs')"
+salvage 'a b c d e'
 run has_keys c newest
-run prints 96 count_corrupt /run/[abc]/var/lib
+run prints '' curl -s '10.0.0.1:8000/?list&prefix=doomed'
+run prints 160 count_corrupt /run/[a-e]/var/lib
+for name in d e; do
+    on a "$(code 'curl -X DELETE' | sed "s,/d$,/$name,")"
+    eventually test ! -e /run/$name/var/estoraje.pid
+done
+eventually is_healthy 'a b c'
 
 step "All nodes have lost their directories"
 replace 'a b c' 'no member confirms'
 eventually asks_for_consent
-on b "$(code 'touch /var')"
+on 'a b c' "$(code 'touch /var')"
 eventually is_healthy 'a b c'
 write_keys a rebuilt
 run has_keys c rebuilt
@@ -272,7 +288,7 @@ eventually has_key
 
 step "It needs no journal after a clean stop"
 kill $! && wait $!
-rm $logs/estoraje.journal
+run test ! -e $logs/estoraje.journal
 start_alone
 eventually has_key
 
@@ -282,7 +298,7 @@ echo damage >$logs/estoraje.journal
 start_alone
 eventually grep "$(code 'the logs may lack').*accept-loss" /run/messages
 wait $!
-run sh -c "$(code 'touch $logs')"
+run sh -c "$(code 'touch "${logs')"
 start_alone
 eventually has_key
 kill $! && wait $!

@@ -1,7 +1,9 @@
 #!/bin/sh
 # make test-load-balancer: Put HAProxy in front of the nodes, and secure the
 # cluster, as the guide says.
-NEEDS='haproxy openssl zsh'
+# shellcheck disable=SC2016 # Quoted commands are expanded where they run.
+.ops/need.sh python3 || exit 1
+NEEDS='haproxy openssl zsh ccache'
 . test/support/machines.sh
 
 # HAProxy runs on d, but at an address of its own.
@@ -52,11 +54,22 @@ start_balancer() {
     [ ! -e /run/d/etc/haproxy/users ] || cat /run/d/etc/haproxy/users >>"/run/$1.cfg"
     port=$1
     shift 2
-    run env "$@" haproxy -D -f "/run/$port.cfg" -p "/run/$port.pid"
+    env "$@" haproxy -db -f "/run/$port.cfg" >"/run/$port.log" 2>&1 &
+    echo $! >"/run/$port.pid"
+    eventually sh -c "cat /run/$port.log; curl -s 10.0.0.5:$port/_health; [ \$? != 7 ]"
+}
+
+# start_with_rules PORT NODE [VARIABLE=VALUE...]: Likewise, with the lines in /run/rules.
+start_with_rules() {
+    sed -i.plain '/^frontend/,/mode http/{/mode http/r /run/rules
+}' .ops/haproxy.cfg
+    start_balancer "$@"
+    mv .ops/haproxy.cfg.plain .ops/haproxy.cfg
 }
 
 step "The load balancer works under any name, also in front of a node on loopback"
 ./estoraje -port 8100 -dataPath /run/alone 2>/dev/null &
+alone=$!
 eventually curl -f -d value 127.0.0.1:8100/key
 start_balancer 8002 127.0.0.1:8100
 run prints 403 status -H 'Host: store.example' 127.0.0.1:8100/key
@@ -64,17 +77,42 @@ run curl -fsS --fail-early -H 'Host: store.example' -d named '10.0.0.5:8002/key?
 run prints named curl -s -H 'Host: store.example' 10.0.0.5:8002/key
 run prints named curl -s --proxy 10.0.0.5:8002 store.example/key
 
-step "The guide's rules of your own"
+step "The recipes' rules for HAProxy"
 kill "$(cat /run/8002.pid)"
-{ code 'set-header TTL' && code Allow-Origin; } >/run/rules
-sed -i.plain '/^frontend/,/mode http/{/mode http/r /run/rules
-}' .ops/haproxy.cfg
-start_balancer 8006 127.0.0.1:8100
-mv .ops/haproxy.cfg.plain .ops/haproxy.cfg
-run curl -fsS --fail-early -d x '10.0.0.5:8006/{ccache/first,other,ccache/later}'
-run prints 2 sh -c "curl -sI '10.0.0.5:8006/ccache/{first,later}' | grep -ci '^TTL: 604[78]'"
+for text in 'path_beg /cache/' Allow-Origin txn.type max-age; do recipe "$text"; done >/run/rules
+start_with_rules 8006 127.0.0.1:8100
+
+# has_header PATH PATTERN
+has_header() { curl -sI "10.0.0.5:8006/$1" | tr -d '\r' | grep -ix "$2"; }
+run curl -fsS --fail-early -d x '10.0.0.5:8006/{cache/first,other,cache/later,a.CSS,releases/1}'
+run curl -f -H 'Content-Type: text/plain' -d x 10.0.0.5:8006/typed.html
+run has_header cache/first 'TTL: 604[78]..'
+run has_header cache/later 'TTL: 604[78]..'
 run sh -c '! curl -sI 10.0.0.5:8006/other | grep -i ^TTL'
-run sh -c 'curl -sI 10.0.0.5:8006/other | grep -i "allow-origin: https://app.example.com"'
+run has_header other 'Access-Control-Allow-Origin: https://app.example.com'
+run has_header other 'Access-Control-Expose-Headers: ETag, TTL'
+run has_header a.CSS 'Content-Type: text/css'
+run has_header typed.html 'Content-Type: text/plain'
+run has_header other 'Content-Type: application/octet-stream'
+run has_header releases/1 'Cache-Control: private, max-age=86400'
+run has_header releases/absent 'Cache-Control: no-cache'
+run has_header other 'Cache-Control: no-cache'
+run sh -c "curl -si -X DELETE $balancer/_nodes/delete/x | grep -i '^cache-control: no-cache'"
+
+step "The ring page says why it stays empty$(command -v chromium >/dev/null || echo ', skipped without chromium')"
+run curl -f -T .ops/ring.html -H 'Content-Type: text/html' $balancer/ring
+! command -v chromium >/dev/null || run sh -c "timeout 60 chromium --headless --no-sandbox --disable-gpu \
+    --dump-dom http://$balancer/ring | grep '<noscript>This page needs its script'"
+
+# A client of HTTP/1.0 may end its side of the connection as soon as it has sent all.
+step "A write whose client half-closes is not answered with an error"
+run python3 -c "
+import socket
+for i in range(40):
+    client = socket.create_connection(('10.0.0.5', 8000))
+    client.sendall(b'PUT /half HTTP/1.0\r\nContent-Length: 1\r\n\r\nx')
+    client.shutdown(socket.SHUT_WR)
+    assert client.recv(12).endswith(b'200')"
 
 step "With the environment of compose.yaml, it checks Host as that node does"
 variables=$(sed -n '/^  haproxy:/,/^$/s/.*environment: {\(.*\)}/\1/p' .ops/compose.yaml |
@@ -97,7 +135,7 @@ both_respond 403 evil.example evil.example:8000 evil. localhost.evil.example evi
     127.0.0.1.evil.example
 run sh -c "curl -s -H 'Host: evil.example' 10.0.0.5:8003/key1 | grep 'use localhost'"
 run curl -fsS --fail-early -d x '10.0.0.5:8003/composed?[1-2]'
-kill $! "$(cat /run/8003.pid)" "$(cat /run/8006.pid)"
+kill $alone "$(cat /run/8003.pid)" "$(cat /run/8006.pid)"
 
 # This load balancer leads only to a, so that one node gets all transfers.
 step "Beside 25 slow transfers, another client writes and reads a large value"
@@ -252,6 +290,31 @@ for url in http://10.0.0.5:8004 https://10.0.0.5:8005; do
     run prints 000 as_writer -d x "$url/key?[1-3]"
 done
 kill "$(cat /run/witness.pid)" "$(cat /run/8004.pid)" "$(cat /run/8005.pid)"
+
+step "The access log has each request once, with its user, whose name stays text"
+recipe log-format >/run/rules
+start_with_rules 8007 10.0.0.1:8000 CERTIFICATE=/run/d/etc/haproxy/estoraje.crt
+run as_writer -f -d x 'https://10.0.0.5:8007/logged?[1-3]'
+run curl -s --cacert estoraje.crt -u "$(printf 'a"\nforged'):guess" https://10.0.0.5:8007/logged
+eventually grep -F '"a\"\nforged" "GET /logged HTTP/1.1" 401' /run/8007.log
+run prints 3 grep -c POST /run/8007.log
+run prints 3 grep -c '^10.0.0.5 "writer" "POST /logged?. HTTP/1.1" 200' /run/8007.log
+kill "$(cat /run/8007.pid)"
+
+step "ccache has a port without a password, for its own keys and its own network alone"
+recipe 'frontend ccache' >>/run/d/etc/haproxy/haproxy.cfg
+on d "$(code 'systemctl reload haproxy')"
+eventually prints 404 status 10.0.0.5:8080/ccache/absent
+echo 'int value;' >value.c
+for cache in first second; do
+    run sh -c "CCACHE_DIR=/run/$cache $(recipe 10.0.0.5:8080) ccache gcc -c value.c"
+done
+run sh -c 'CCACHE_DIR=/run/second ccache --print-stats | grep "^direct_cache_hit.1$"'
+run sh -c 'curl -sI "10.0.0.1:8000/$(curl -s "10.0.0.1:8000/?list&prefix=ccache/&limit=1")" | grep "^TTL: 604"'
+for target in /key1 '/?list' /_export /ccache/../key1 /ccache/%2e%2e/key1 '/ccache/a?list'; do
+    run prints 403 status --request-target "$target" 10.0.0.5:8080
+done
+run prints 403 status --interface 127.0.0.1 10.0.0.5:8080/ccache/absent
 
 # open_connection NAME USER:PASSWORD METHOD [USER:PASSWORD]: curl reads a key, and then
 # waits for a pipe before it sends a second request on the same connection.

@@ -41,13 +41,21 @@ export ETCD_NAME=other ETCD_DATA_DIR=/run/other ETCD_INITIAL_CLUSTER_STATE=exist
 export ETCDCTL_ENDPOINTS=localhost:1
 run make start
 # shellcheck disable=SC2016 # The backticks are those of Markdown.
-sed -n '/^```console/,/^```$/p; s/^make start NODES=.*/$ & >\&2/p' README.md |
-    grep -v '^```' >/run/session
+sed -n '/^```console/,/^```$/p' README.md | grep -v '^```' >/run/session
 run sh -ec "exec >/run/printed; $(sed -n 's/^\$ \(.*\)/\1; echo/p' /run/session)"
 run prints "$(grep -v '^\$ ' /run/session | normalize -)" normalize /run/printed
-run cmp copy.png .ops/ring.png
-run sh -c "$(sed -n '/^url=/,/ mv /p' README.md)"
-run cmp download .ops/ring.png
+run sh -c "$(code 'make start NODES' README.md)"
+run curl -fX DELETE localhost:8000/_nodes/delete/node4
+
+step "The README's standalone node, and the example of the manual page"
+sh -c "$(code 'dataPath' README.md | sed 's,&& ,&exec ,')" >/dev/null 2>&1 &
+eventually curl -f localhost:8100/_ready
+kill $! && wait $!
+sed -n 's/\\-/-/g; s/\\(ti/~/; s/8000/8100/; /^curl /p' .ops/estoraje.1 >/run/example
+sh -c "exec ./$(sed -n 's/\\-/-/g; s/\\(ti/~/; /^estoraje /p' .ops/estoraje.1) -port 8100" 2>/run/messages &
+eventually grep ' ready$' /run/messages
+run prints hello sh -e /run/example
+kill $! && wait $!
 
 step "make start adds a removed node again only if asked, and then keeps it"
 run make stop start
@@ -75,6 +83,7 @@ kill -9 "$(cat data/node2.pid)"
 eventually sh -c 'make status | grep "no quorum"'
 run make start
 eventually page_shows '>All 32 partitions'
+run sh -c 'head -c 2M /dev/zero | curl -f -T - localhost:8000/zeros'
 eventually page_shows '<td>[1-9][0-9.]*&nbsp;MiB'
 
 step "The ring page has a bar for a node that joins, and that the others cannot reach"
@@ -95,9 +104,9 @@ step "make start soon names the cure when two directories have been deleted"
 run make stop
 rm -r data/node2 data/node3
 mkdir -p data/node4 && cp data/node1/view data/node4 && touch data/node4/kept
-run sh -c 'timeout 20 make start NODES=4 2>&1 | grep accept-loss'
+run prints 2 sh -c 'timeout 20 make start NODES=4 2>&1 | grep -c "^node[23] says.*accept-loss"'
 run test -e data/node4/kept
-touch data/node2/accept-loss
+touch data/node2/accept-loss data/node3/accept-loss
 run make start
 run prints hello curl -s localhost:8002/greeting
 

@@ -1,5 +1,5 @@
 #!/bin/sh
-# make test-tools: Run each row of the README's table "Tools that work unchanged".
+# make test-tools: Run each row of the recipes' table "Tools that work unchanged".
 # Each tool sees a value change, and must not go on with the old one. Then resume
 # downloads, and try the slips with which real clients would destroy or leak a value.
 # shellcheck disable=SC2016 # Quoted commands are expanded where they run.
@@ -15,20 +15,14 @@ ip address add 10.0.0.1 dev lo
 ./estoraje -host 10.0.0.1 -dataPath /run/data 2>/dev/null &
 eventually curl -f $URL/_health
 
-# span TEXT: Print the first span of code in the README that contains TEXT.
-span() {
-    awk -F '`' '{ for (i = 2; i < NF; i += 2) print $i }' README.md | grep -m 1 -F -e "$1" ||
-        echo 'echo The README lacks this command; false'
-}
-
-# use TEXT [SED_SCRIPT]: Run the README's command with that text, and fill in its blanks.
-use() { run sh -c "$(span "$1" | sed "${2-}")"; }
+# use TEXT [SED_SCRIPT]: Run the recipes' command with that text, and fill in its blanks.
+use() { run sh -c "$(recipe "$1" | sed "${2-}")"; }
 
 try_ccache() {
     echo "char version[] = \"$1\";" >value.c
     for cache in first second; do
         export CCACHE_DIR="/run/$cache-$1"
-        use CCACHE_REMOTE_STORAGE s/FILE/value.c/
+        use 'ccache gcc' s/FILE/value.c/
         run grep -F "$1" value.o
         rm value.o
     done
@@ -73,7 +67,7 @@ try_rclone() {
     run prints "version=$1" cat fetched
 }
 
-tools=$(sed -n '/^### Tools/,/^### Adding/s/^| \([^ ]*\) |.*`.*/\1/p' README.md)
+tools=$(sed -n '/^### Tools/,/^### ccache/s/^| \([^ ]*\) |.*`.*/\1/p' .ops/RECIPES.md)
 run test -n "$tools"
 for tool in $tools; do
     step "$tool"
@@ -88,7 +82,7 @@ for port in 8203 8202 8201; do
 done
 eventually prints 3 sh -c 'curl -s localhost:8202/_nodes_discovery | grep -o Ready | wc -l'
 eventually prints 3 sh -c "curl -s 'localhost:[8201-8203]/_ready' | grep -cx ok"
-two_nodes=$(span URL2)
+two_nodes=$(recipe URL2)
 
 # compile SETTING: Begin with an empty local cache. Fail unless there is a hit within nine seconds.
 compile() {
@@ -98,21 +92,21 @@ compile() {
 compile "$two_nodes" >/dev/null
 run compile "$two_nodes"
 kill -STOP $!
-run compile "$(echo "$two_nodes" | sed "s,/ccache,&$(span operation-timeout),g")"
+run compile "$(echo "$two_nodes" | sed "s,/ccache,&$(recipe operation-timeout),g")"
 kill -KILL $!
 run compile "$two_nodes"
 
 # The two versions have the same length, so that only their tags tell them apart.
 head -c 16M /dev/urandom >first && head -c 16M /dev/urandom >second
 store() { run curl -f -T "$1" $URL/img/ring.png; }
-resume=$(sed -n '/^url=/,/ mv /p' README.md | sed "s/localhost:8000/$NODE/")
+resume="url=$URL/img/ring.png file=download; $(recipe If-Match:)"
 
-# Run the README's commands, and kill the second curl once it has written 4 MiB.
+# Run the recipe, and kill the second curl once it has written 4 MiB.
 interrupt_download() {
-    rm -f download part-*
+    rm -f download download.part-*
     sh -c "ulimit -f 8192; $resume" 2>/dev/null
     run test ! -e download
-    run prints 4194304 stat -c %s part-*
+    run prints 4194304 stat -c %s download.part-*
 }
 
 # resume_with FUNCTION: Run those commands, with a shell function in place of curl.
@@ -128,8 +122,8 @@ run cmp download first
 # Some versions of curl take that 416 for a success, and others do not.
 step "A part that is complete gets 416, and stays intact"
 interrupt_download
-cp first part-*
-sh -c "$resume" 2>/run/error || { run grep 416 /run/error && mv part-* download; }
+cp first download.part-*
+sh -c "$resume" 2>/run/error || { run grep 416 /run/error && mv download.part-* download; }
 run cmp download first
 
 step "It starts over if the value has been overwritten in between"
@@ -147,13 +141,17 @@ run test ! -e download
 run sh -c "$resume"
 run cmp download second
 
-step "It keeps an earlier download if its first request fails, or the key is gone"
+step "It keeps an earlier download, and makes none if its first request fails or the key is gone"
 store first
-resume_with 'case $1 in *I) return 7 ;; esac; command curl "$@"' 2>/run/error
-run grep 412 /run/error
-run curl -f -X DELETE $URL/img/ring.png
-run sh -c "! { $resume; }"
+run sh -c "$resume | grep 'exists already'"
 run cmp download second
+rm -f download download.part-*
+resume_with 'case $1 in *I) return 7 ;; esac; command curl "$@"'
+run prints 7 echo $?
+run curl -f -X DELETE $URL/img/ring.png
+sh -c "$resume" 2>/run/error
+run grep 404 /run/error
+run prints '' find . -name 'download*'
 
 # Each of these commands goes on with the file ring.png.
 for client in 'curl -fsS -C - -O' 'wget -c' 'aria2c -c'; do

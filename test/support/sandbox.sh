@@ -56,8 +56,8 @@ prints() {
     [ "$output" = "$1" ] || ! echo "expected '$1', but got '$output'"
 }
 
-# code TEXT: Print the shortest block or span of code in the guide that contains
-# TEXT. If there is none, print a command that fails.
+# code TEXT [DOCUMENT]: Print the shortest block or span of code that contains TEXT,
+# by default in the guide. If there is none, print a command that fails.
 code() {
     awk -F '`' -v text="$1" '
         function offer(code) {
@@ -67,12 +67,21 @@ code() {
         is_block { block = block $0 "\n"; next }
         { for (i = 2; i < NF; i += 2) offer($i) }
         END { print found ? found : "echo The guide lacks this command; false" }
-    ' .ops/README.md
+    ' "${2-.ops/README.md}"
 }
+recipe() { code "$1" .ops/RECIPES.md; }
 
 # paste_into_zsh COMMANDS: That is the shell of a Mac. It reserves more names than
 # sh does, and a # begins no comment while it is interactive.
 paste_into_zsh() { printf '%s\n' "$1" | PS1='' PS2='' zsh -fis +Z +o promptsp; }
+
+# paste_into SHELL COMMANDS: An interactive shell goes on after an error.
+paste_into() {
+    case $1 in
+    zsh) paste_into_zsh "$2" ;;
+    *) printf '%s\n' "$2" | setsid -w "$1" -i ;;
+    esac
+}
 
 # Succeed if no node and no etcd is running, whatever `make stop` says.
 all_have_stopped() { ! grep -lE '^(estoraje|etcd)$' /proc/[0-9]*/comm; }

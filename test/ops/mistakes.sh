@@ -1,0 +1,147 @@
+#!/bin/sh
+# make test-mistakes: Paste the guide's blocks where something is wrong. A block runs
+# twice, an earlier command in it fails, a port or a file exists, or a variable is unset.
+# It must then stop before it has changed anything.
+# shellcheck disable=SC2016 # Quoted commands are expanded where they run.
+NEEDS='haproxy openssl zsh nft:nftables'
+. test/support/machines.sh
+
+# Print the settings, the nodes' processes and the keys of all machines.
+snapshot() {
+    find /run/[a-e]/etc /run/[a-e]/usr -type f -exec cksum {} + | sort
+    cat /run/[a-e]/var/*.pid
+    for node in 10.0.0.1:8000 127.0.0.1:8199; do curl -s $node/_export | sort | cksum; done
+}
+
+# is_refused MACHINE COMMANDS: They fail in each interactive shell, and change nothing.
+is_refused() {
+    before=$(snapshot)
+    for shell in 'bash -i' 'dash -i' 'zsh -fis +Z'; do
+        printf '%s\necho ended with $?\n' "$2" | enter "$1" "setsid -w $shell" >/run/pasted 2>&1
+        run sh -c 'cat /run/pasted && grep -a "ended with [1-9]" /run/pasted'
+    done
+    run prints "$before" snapshot
+}
+
+step "Each block with several commands stops at its first failure, unless it only reads"
+awk '/^ *```sh/ { count = 0; first = ""; is_block = 1; next }
+    /^ *```/ && is_block { if (count > 2 && first !~ /^ *(\(|for node in.*)$/) print FILENAME, first; is_block = 0 }
+    is_block && count++ == 0 { first = $0 }' README.md .ops/*.md >/run/loose
+run prints '' cat /run/loose
+
+step "Setting a machine up"
+mkdir -p /run/d/etc/haproxy /run/a/var/tmp
+set_up_node=$(code 'cp .ops/estoraje.service')
+balancer=$(code 'install -y haproxy')
+firewall=$(code 'install -y nftables')
+nightly=$(code 'enable --now estoraje-backup')
+is_refused d "alias apt-get=false
+$(code 'systemctl restart etcd')"
+for block in "$set_up_node" "$balancer" "$firewall" "$nightly"; do
+    is_refused d "alias apt-get=false
+$block"
+done
+for block in "$set_up_node" "$firewall" "$nightly"; do
+    is_refused d "cd /var
+$block"
+done
+is_refused b "$set_up_node"
+on e "$nightly"
+is_refused e "$nightly"
+
+step "The load balancer keeps its configuration, its passwords and its certificate"
+echo 'the default' >/run/d/etc/haproxy/haproxy.cfg
+enter d "cd /var; $balancer" 2>/dev/null
+run prints 'the default' cat /run/d/etc/haproxy/haproxy.cfg
+on d "systemctl() { :; }; $balancer"
+run prints 'the default' cat /run/d/etc/haproxy/haproxy.cfg.~1~
+is_refused d "$balancer"
+is_refused d "$(code 'openssl req')"
+is_refused d "alias base32=false
+$(code 'userlist users')"
+on d "$(code 'userlist users')"
+run prints 600 stat -c %a /run/d/etc/haproxy/users
+is_refused d "$(code 'userlist users')"
+on d "systemctl() { :; }; $(code 'openssl req')"
+is_refused d "$(code 'openssl req')"
+is_refused e "$(code 'try()')"
+is_refused e "$(code .netrc)"
+is_refused e "reader=wrong
+$(code .netrc)"
+
+step "The firewall leaves other rules alone, also when it is reloaded"
+sed -i 's,/usr/sbin/nft,nft,' .ops/estoraje-firewall.service
+run nft 'add table ip docker; add chain ip docker in; add rule ip docker in tcp dport 5432 drop'
+on a "$firewall"
+is_refused a "$firewall"
+on a "$(code 'reload estoraje-firewall')"
+run prints 2 sh -c "nft list ruleset | grep -cE '5432 drop|reject with'"
+
+step "A backup is restored only once the present keys are saved"
+on a 'mkdir /var/backups && estoraje-backup /var/backups 10.0.0.1:8000'
+backup="backup=$(cut -d ' ' -f 1 /run/output)"
+write_keys a new
+restore=$(code 'before-restore-X')
+is_refused a "$restore"
+is_refused a "backup=/var/missing
+$restore"
+is_refused a "$backup
+alias estoraje-backup=false
+$restore"
+
+step "A scratch node whose port is taken imports nothing, and exports nothing"
+try=$(code 'scratch-XXXXXX')
+salvage=$(code 'salvage-XXXXXX')
+mkdir -p /run/a/aside/b && cp /run/b/var/lib/private/estoraje/07.data /run/a/aside/b/07.corrupt
+./estoraje -port 8199 -dataPath /run/live 2>/dev/null &
+eventually curl -f -d live 127.0.0.1:8199/key1
+is_refused a "$backup prefix=key
+$try"
+run grep 'cannot listen' /run/pasted
+is_refused a "numbers=07
+$salvage"
+run prints '' find /run/a/var/tmp -name keys
+kill $! && wait $!
+
+step "Both need their variables and their files, and work in each shell"
+is_refused a "$try"
+is_refused a "$salvage"
+is_refused a "numbers='07 12'
+$salvage"
+for shell in 'bash -i' 'dash -i' 'zsh -fis +Z'; do
+    printf '%s\n' "$backup prefix=key1 numbers='07 07'" "$try" "$salvage" |
+        enter a "setsid -w $shell" >/run/pasted 2>&1
+    run prints 2 grep -ac 'the keys are in /var' /run/pasted
+done
+run sh -c '! curl -s 127.0.0.1:8199'
+
+step "Data is moved aside only once, and a rollback is overruled only in a node's directory"
+mkdir /run/c/estoraje-old
+is_refused c "$(code 'mkdir -m 750')"
+rmdir /run/c/estoraje-old
+is_refused c "alias systemctl=false
+$(code 'mkdir -m 750')"
+run test -e /run/c/var/lib/private/estoraje/00.data
+is_refused d "$(code 'mv id.old')"
+run test ! -e generation
+is_refused c "$(code 'aside=')"
+is_refused c "($(code 'rm -r "${aside'))"
+is_refused c "($(code 'touch "${logs'))"
+
+step "The flag -replace is added only once"
+on c "$(code '$/ -replace/')"
+on c "$(code '$/ -replace/')"
+run prints ' -replace' grep -o ' -replace.*' /run/c/etc/default/estoraje
+
+# This docker only notes its arguments. Nothing answers on the load balancer's port.
+step "In Compose, a volume is deleted only if the other nodes can serve all keys"
+compose="docker() { echo \"\$*\" >>/run/docker; }; sleep() { :; }
+$(code 'docker volume rm')"
+is_refused d "$compose"
+run prints 'compose stop node3' sort -u /run/docker
+./estoraje -dataPath /run/live 2>/dev/null &
+eventually curl -f localhost:8000/_ready
+on d "$compose"
+run grep 'volume rm' /run/docker
+
+step "All steps have passed"
