@@ -153,7 +153,7 @@ fuzz-%: build/fuzzer
 # mappings, which are slow under ASan and would hide a use after free.
 SHRINK = s/^\(.define MAPPING_MIN\) .*/\1 RECYCLE_BYTES/; \
     s/^\(.define JOURNAL_BYTES\) .*/\1 (16 * KIB)/; \
-    s/^\(.define JOURNAL_PAGE\) .*/\1 ((size_t)128)/; \
+    s/^\(.define FRAME_BYTES\) .*/\1 ((size_t)128)/; \
     s/^\(.define COMMIT_MAX\) .*/\1 (4 * KIB)/
 
 build/fuzzer: test/fuzz/fuzz.c test/fuzz/fuzz.h $(PROGRAM) | platform

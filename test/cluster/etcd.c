@@ -205,7 +205,7 @@ TEST_CASE(restored_etcd_gets_the_newest_view_back) {
 }
 
 /* After a restore, two histories may reach one epoch with other nodes, or with
- * other rings. The last two views lack a partition, or name a stranger. */
+ * other sets. The last two views lack a partition, or name a stranger. */
 TEST_CASE(view_of_our_epoch_with_other_contents_is_not_ours) {
     const char *const cases[][2] = {
         {"2s/Ready/Joining/", ADVICE},

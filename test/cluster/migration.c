@@ -1,5 +1,6 @@
 /*
- * migration.c - The upgrade of a cluster from an earlier version.
+ * migration.c - The upgrade of a cluster from an earlier version, and the way
+ * back.
  */
 #include "../support/cluster.h"
 
@@ -28,6 +29,29 @@ TEST_CASE(cluster_is_upgraded_one_node_at_a_time_without_an_error) {
         load_progress();
         node->prefix = "";
         cluster_add(node->name);
+        load_finish();
+        batch_expect(node, old_keys);
+    }
+    assert_string_equal(file_read("a/view", NULL), view);
+}
+
+TEST_CASE(cluster_goes_back_one_node_at_a_time_without_an_error) {
+    const char *const others[] = {"bc", "ac", "ab"};
+    char *old_prefix = old_server(VERSION_6_0);
+
+    cluster_start("abc");
+    batch_put(a, old_keys);
+    char *view = file_read("a/view", NULL);
+
+    for (size_t i = 0; i < COUNT(others); i++) {
+        struct node *node = node_named("abc"[i]);
+
+        load_start(others[i], SEAMLESS);
+        node_stop(node);
+        load_progress();
+        node->prefix = old_prefix;
+        cluster_add(node->name);
+        assert_int_equal(node_logged(node, "estoraje 6.0"), 1);
         load_finish();
         batch_expect(node, old_keys);
     }

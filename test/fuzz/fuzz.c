@@ -60,14 +60,14 @@
 #define LONG          "\xf8" /* 250 times x. */
 #define HUGE          "\xf9" /* 66,000 times x, so two make a large value. */
 #define LAST_LINE     "\xfa" /* That of an export, for the text so far. */
-#define NEXT_PAGE     "\xfb" /* Zeros up to the next page of a journal. */
+#define NEXT_FRAME    "\xfb" /* Zeros up to the next frame of a journal. */
 #define SECTION(text) "\xfc" text END /* That of log 1 in a saved index. */
 
 #define ENCLOSING_MARKS "\xf1\xf2\xf3\xf4\xf5\xfc"
 
 /* rules.mk gives the server a journal of these small sizes. */
 #define JOURNAL_BYTES 16384
-#define PAGE_BYTES    128
+#define FRAME_BYTES   128
 
 /* Every random number is ID, and so that is the id of the node a. */
 #define ID    "1111111111111111"
@@ -78,7 +78,7 @@
 #define C(status) \
     "31 c ::1 8002 3333333333333333 " status " lost 00000001 in 0 done 3\n"
 
-#define RINGS(old, new)                                              \
+#define SETS(old, new)                                               \
     "partition 00 old " #old " new " #new "\npartition 01 old " #old \
                                           " new " #new "\n"
 
@@ -87,7 +87,8 @@
     nn ".data\n" HEADER("estoraje 6 " nn " 5be07755 " rest " ")
 #define EMPTY_LOG(nn) LOG(nn, "000001 shut 000000000039")
 
-#define COMMIT(page, entries) RECORD(page "-5be07755 0 commit \n" entries "\n")
+#define COMMIT(frame, excerpts) \
+    RECORD(frame "-5be07755 0 commit \n" excerpts "\n")
 
 /* The key x is in partition 1. */
 #define VERSION(digit) "000000000000000" #digit "-0000000000000001"
@@ -171,7 +172,7 @@ static const struct target {
      GET("?list"),
      "\r\n\r\nfound"},
 
-    /* The ring has 95 pages, of which these commits take three and two. The
+    /* A lap has 95 frames, of which these commits take three and two. The
      * other log has the old format. */
     {"journal", false, true, CLIENT WRITE RESTART WAIT FULL,
      WRITE "00.data\n"
@@ -179,10 +180,10 @@ static const struct target {
      WRITE LOG("01", "000002 open 000000000039") "torn"
      WRITE "estoraje.journal\n"
            HEADER("estoraje 6 journal 5be07755 00000000005f 000000000062 ")
-           NEXT_PAGE COMMIT("5f", "1 2 39 1c\n" RECORD("5-1 1 x \n\n")
+           NEXT_FRAME COMMIT("5f", "1 2 39 1c\n" RECORD("5-1 1 x \n\n")
                                   "1 1 39 fa\n" LONG)
-           NEXT_PAGE COMMIT("62", "1 2 55 50\n" FOUND)
-           NEXT_PAGE "00000000 30 64-5be07755 0 commit \n" LONG NEXT_PAGE
+           NEXT_FRAME COMMIT("62", "1 2 55 50\n" FOUND)
+           NEXT_FRAME "00000000 30 64-5be07755 0 commit \n" LONG NEXT_FRAME
      RESTART GET("x") PUT RESTART WAIT WRITE "accept-loss\n" RESTART,
      "\r\n\r\nfound"},
 
@@ -200,10 +201,10 @@ static const struct target {
      "\r\n\r\nfound"},
 
     {"view", true, true, CLIENT REQUEST STORED WRITE RESTART WAIT,
-     STORED VIEW(EPOCH "3\n" A B("Ready") C("Joining") RINGS(3, 80000003))
+     STORED VIEW(EPOCH "3\n" A B("Ready") C("Joining") SETS(3, 80000003))
      REQUEST MESSAGE("VIEW 0 0 0 0 0 0 0 0 0 \n"
-         VIEW(EPOCH "4\n" A B("Leaving") C("Ready") RINGS(3, 80000001)))
-     WRITE "view\n" VIEW(EPOCH "5\n" A B("Ready") C("Ready") RINGS(3, 3))
+         VIEW(EPOCH "4\n" A B("Leaving") C("Ready") SETS(3, 80000001)))
+     WRITE "view\n" VIEW(EPOCH "5\n" A B("Ready") C("Ready") SETS(3, 3))
      RESTART GET("_cluster_status") WRITE "accept-loss\n"
      CLIENT "DELETE /_nodes/delete/b" HTTP "\r\n" WAIT,
      "{\"epoch\":5,"},
@@ -212,7 +213,7 @@ static const struct target {
      ETCD "HTTP/1.0 400 Bad Request\r\n\r\n{\"message\": \"no leader\"}"
      ETCD RANGE("")
      ETCD RANGE(KVS(BASE64(
-         VIEW(EPOCH "3\n" A B("Ready") C("Joining") RINGS(3, 80000003)))))
+         VIEW(EPOCH "3\n" A B("Ready") C("Joining") SETS(3, 80000003)))))
      GET("_cluster_status"),
      "{\"epoch\":3,"},
 }, *target;
@@ -308,13 +309,14 @@ static void text_end_export(struct text *text) {
     text_add(text, line, strlen(line));
 }
 
-/* Append zeros up to a page's end. The file begins after the line with its
+/* Append zeros up to a frame's end. The file begins after the line with its
  * name. */
-static void text_fill_page(struct text *text) {
-    static const char zeros[PAGE_BYTES];
+static void text_fill_frame(struct text *text) {
+    static const char zeros[FRAME_BYTES];
     size_t file_bytes = text->len - strcspn(text->data, "\n") - 1;
 
-    text_add(text, zeros, (PAGE_BYTES - file_bytes % PAGE_BYTES) % PAGE_BYTES);
+    text_add(text, zeros,
+             (FRAME_BYTES - file_bytes % FRAME_BYTES) % FRAME_BYTES);
 }
 
 /* Put the two slots of a saved index before the section of log 1. */
@@ -374,8 +376,8 @@ static void text_expand(struct text *text) {
                         byte == NOW[0] ? now_us : latest_op_id);
         } else if (byte == LONG[0] || byte == HUGE[0]) {
             text_add(text, filler, byte == LONG[0] ? 250 : sizeof filler);
-        } else if (byte == NEXT_PAGE[0]) {
-            text_fill_page(text);
+        } else if (byte == NEXT_FRAME[0]) {
+            text_fill_frame(text);
         } else if (byte == LAST_LINE[0]) {
             text_end_export(text);
         } else {
@@ -491,8 +493,8 @@ static void file_overwrite(struct text *text) {
     int fd = fake_open(text->data, O_CREAT | O_TRUNC);
     size_t len = text->len - name_len - 1;
 
-    /* A journal that ends with a whole page gets zeros up to its full size. */
-    if (strcmp(text->data, "estoraje.journal") == 0 && len % PAGE_BYTES == 0)
+    /* A journal that ends with a whole frame gets zeros up to its full size. */
+    if (strcmp(text->data, "estoraje.journal") == 0 && len % FRAME_BYTES == 0)
         ftruncate(fd, JOURNAL_BYTES);
     pwrite(fd, text->data + name_len + 1, len, 0);
     close(fd);
@@ -910,7 +912,7 @@ static void process_run(void) {
 /* Run an input, with empty logs and a view that has a and b. */
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t len) {
     static const char setup[] =
-        BASE64(VIEW(EPOCH "2\n" A B("Ready") RINGS(3, 3))) END
+        BASE64(VIEW(EPOCH "2\n" A B("Ready") SETS(3, 3))) END
         "id\n" ID " a" END EMPTY_LOG("00") END EMPTY_LOG("01");
     static struct text file;
 

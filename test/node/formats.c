@@ -455,19 +455,19 @@ TEST_CASE(listing_judges_an_expiry_by_the_beginning_of_its_page) {
 
 /* ---- The journal */
 
-#define PAGE_BYTES 4096
+#define FRAME_BYTES 4096
 
-static void journal_put(long page, const char *bytes) {
+static void journal_put(long frame, const char *bytes) {
     FILE *journal = fopen("a/estoraje.journal", "r+");
 
     assert_non_null(journal);
-    fseek(journal, page * PAGE_BYTES, SEEK_SET);
+    fseek(journal, frame * FRAME_BYTES, SEEK_SET);
     fputs(bytes, journal);
     fclose(journal);
 }
 
-/* The log has lost all its records. Their two commits are on the last page of
- * the ring, and on its first. The entry with the serial 1 is from an earlier
+/* The log has lost all its records. Their two commits are on the last frame of
+ * a lap, and on its first. The excerpt with the serial 1 is from an earlier
  * file of the log, and would destroy the first record. */
 TEST_CASE(node_replays_a_fixed_journal) {
     member_create();

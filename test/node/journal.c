@@ -3,7 +3,7 @@
  *
  * node_cut_power() imitates a power cut, by cutting each log back to what the
  * node has synced. The node's clock stands still, so a checkpoint begins only
- * when a test lets time pass, or fills half of the ring. power.c has real power
+ * when a test lets time pass, or fills half of a lap. power.c has real power
  * cuts, and storage.c has syncs that really fail.
  */
 #include "../support/harness.h"
@@ -12,8 +12,8 @@
 
 #define JOURNAL "a/estoraje.journal"
 
-/* A commit with such a value takes eight pages, and so many of those just
- * exceed the ring. */
+/* A commit with such a value takes eight frames, and so many of those just
+ * exceed a lap. */
 #define FILLER_BYTES 30000
 #define LAP_VALUES   960
 
@@ -117,7 +117,7 @@ TEST_CASE(no_write_is_acknowledged_before_its_commit_is_synced) {
 }
 
 /* The checkpoint never ends, so the first lap must not be overwritten. */
-TEST_CASE(commits_go_on_beside_a_hanging_checkpoint_until_the_ring_is_full) {
+TEST_CASE(commits_go_on_beside_a_hanging_checkpoint_until_the_journal_is_full) {
     struct node *node = node_with_journal();
     char *filler = repeated('v', FILLER_BYTES);
 
@@ -133,7 +133,7 @@ TEST_CASE(commits_go_on_beside_a_hanging_checkpoint_until_the_ring_is_full) {
     keys_expect(node, LAP_VALUES - 1, filler);
 }
 
-TEST_CASE(write_that_finds_the_ring_full_waits_for_its_log) {
+TEST_CASE(write_that_finds_the_journal_full_waits_for_its_log) {
     struct node *node = node_with_journal();
     char *filler = repeated('v', FILLER_BYTES);
 
@@ -170,9 +170,9 @@ TEST_CASE(small_record_behind_an_unsynced_large_one_waits) {
     expect_read(node, key, "small");
 }
 
-/* The commits have many sizes, so some run on beyond the end of the ring. The
- * quiet log has only the first record, and must not hold the ring up. */
-TEST_CASE(ring_is_reused_for_many_laps_and_never_grows) {
+/* The commits have many sizes, so some run on beyond the end of a lap. The
+ * quiet log has only the first record, and must not hold the journal up. */
+TEST_CASE(journal_is_reused_for_many_laps_and_never_grows) {
     struct node *node = node_with_journal();
     char *filler = repeated('v', FILLER_BYTES), *key = key_in_log(1, 0);
 

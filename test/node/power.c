@@ -19,7 +19,8 @@
 #define CLIENT_KEYS  32
 #define DEFAULT_CUTS 4
 
-/* A cut comes after up to so many writes, which take two laps of the ring. */
+/* A cut comes after up to so many writes, which take two laps of the
+ * journal. */
 #define WRITES_MAX 8000
 
 /* The values of a key are the numbers from 1 on. */

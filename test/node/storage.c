@@ -624,7 +624,7 @@ TEST_CASE(failed_sync_leaves_no_hole_on_xfs) {
     expect_sound_logs_after_failed_syncs("mkfs.xfs");
 }
 
-/* Give the pool back the unused pages of the journal, as storage does that
+/* Give the pool back the unused frames of the journal, as storage does that
  * detects zeros. A commit then fails while the pool is full. fallocate may
  * punch one block beyond its range, so we spare each extent's last block. */
 #define THIN_OUT_JOURNAL                                                \

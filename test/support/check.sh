@@ -30,7 +30,7 @@ if [ "$1" = check-portable ]; then
     exit
 fi
 
-.ops/need.sh gcc clang musl-gcc:musl-tools clang-format clang-tidy git shellcheck mandoc \
+.ops/need.sh gcc clang musl-gcc:musl-tools clang-format clang-tidy shellcheck mandoc \
     cmocka.h:libcmocka-dev fuse3/fuse_opt.h:libfuse3-dev
 FLAGS="$FLAGS -idirafter build/tools/include"
 for cc in gcc clang musl-gcc; do
@@ -87,8 +87,12 @@ done
 
 # clang-tidy checks the lines that are new since version 5.10, as .clang-tidy says.
 BASE=cfdb9a2daa78fabc104d77197b07739fad4e3cbd
-git cat-file -e $BASE ||
-    { echo "clang-tidy needs commit $BASE. In a shallow clone, run: git fetch --unshallow" && exit 1; }
+if ! git cat-file -e $BASE 2>/dev/null; then
+    echo "Skipped clang-tidy, which needs git and the commit $BASE to tell the new lines."
+    echo 'In a shallow clone, run: git fetch --unshallow'
+    [ -z "${NO_SKIP-}" ]
+    exit
+fi
 
 # list_new_lines FILE: Print ranges such as "[3,5],[9,9],", or nothing.
 list_new_lines() {
