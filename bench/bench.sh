@@ -413,6 +413,12 @@ start_filled_etcd() {
     start_etcd "$1"
 }
 
+stop_nodes() {
+    for n in $nodes; do
+        finish "server$n" TERM
+    done
+}
+
 # shellcheck disable=SC2086 # $nodes is a list.
 measure_keys() {
     begin "$1"
@@ -427,12 +433,13 @@ measure_keys() {
 
     sync_mode=always
     for _ in $(seq "$ROUNDS"); do
-        for n in $nodes; do
-            finish "server$n" TERM
-        done
-        rm -f "$dir"/server*/data/estoraje.index # As after a crash.
+        stop_nodes
         timed start_nodes $nodes
-        record 'seconds to start' estoraje "$seconds"
+        record 'seconds to start after a stop' estoraje "$seconds"
+        stop_nodes
+        rm -f "$dir"/server*/data/estoraje.index
+        timed start_nodes $nodes
+        record 'seconds to start without a saved index' estoraje "$seconds"
         record 'bytes of memory per key' estoraje \
             $((($(memory_kib) - empty_kib) * KIB / keys))
     done

@@ -16,7 +16,7 @@ replace() {
 
 # salvage MACHINES: Gather their logs on a, merge those that a has named, and restore the result.
 salvage() {
-    numbers=$(grep -o "$(code 'salvage the logs')[ 0-9]*" /run/a/var/estoraje.log | tail -n 1 | tr -d a-z)
+    numbers=$(grep -o "$(code 'salvage the logs')[ 0-9]*" /run/a/var/estoraje.log | tail -n 1 | tr -d '[:lower:]')
     rm -rf /run/a/aside
     for name in $1; do
         mkdir -p "/run/a/aside/$name"
