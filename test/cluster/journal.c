@@ -58,13 +58,12 @@ TEST_CASE(member_with_the_journal_of_another_is_refilled) {
     expect_refill_after("cp a/estoraje.journal $journal");
 }
 
-/* Let a standalone node merge the logs that some nodes have set aside, as the
- * guide does. */
+/* Let a standalone node merge all logs of some nodes, as the guide does. */
 static struct node *salvager_start(const char *names) {
     struct node *salvager = node_new("salvager");
 
     MUST("mkdir salvager && touch salvager/accept-loss && "
-         "for n in $(seq -w 0 31); do { echo; cat [%s]/$n.corrupt; } "
+         "for n in $(seq -w 0 31); do { echo; cat [%s]/$n.*; } "
          ">salvager/$n.data; done",
          names);
     node_start(salvager);
@@ -82,6 +81,13 @@ TEST_CASE(logs_that_all_have_set_aside_have_each_intact_commit) {
     MUST("touch a/accept-loss");
     WAIT_UNTIL(node_logged(a, "is deleted; the files NN.corrupt") == 1);
     batch_expect(salvager_start("abc"), keys);
+}
+
+TEST_CASE(salvage_is_named_while_the_other_replicas_are_gone) {
+    cluster_start_and_cut_power("abc");
+    MUST("rm a/estoraje.journal");
+    node_spawn(a);
+    WAIT_UNTIL(is_unready_with(a, "salvage the logs 00 01"));
 }
 
 TEST_CASE(log_with_a_damaged_header_is_set_aside_with_its_commits) {

@@ -553,6 +553,29 @@ TEST_CASE(log_with_a_damaged_header_is_salvaged_with_its_commits) {
     expect_read(node, key_in_log(7, 2), "synced");
 }
 
+TEST_CASE(log_without_a_header_gets_no_commit_of_another_store) {
+    struct node *node = node_with_journal(), *other = node_new("b");
+
+    put(node, key_in_log(7, 0), "ours");
+    node_stop(node);
+    node_start(other);
+    put(other, key_in_log(7, 0), "foreign");
+    MUST("cp b/estoraje.journal a && sed -i '1s/./?/g' a/07.data");
+    MUST("touch a/accept-loss");
+    node_start(node);
+    expect_read(node, key_in_log(7, 0), "ours");
+}
+
+TEST_CASE(logs_get_their_commits_although_all_their_headers_are_damaged) {
+    struct node *node = node_with_journal();
+
+    keys_put(node, 100, "");
+    node_cut_power(node);
+    MUST("sed -i '1s/./?/g' a/*.data && touch a/accept-loss");
+    node_start(node);
+    keys_expect(node, 100, "");
+}
+
 /* The commit with "older" is from the file before the compaction. */
 TEST_CASE(commit_from_an_earlier_file_does_no_harm_to_a_log_without_header) {
     struct node *node = node_with_journal();
@@ -736,6 +759,31 @@ TEST_CASE(accepting_a_loss_keeps_the_commits_behind_a_hole) {
     node_start(node);
     expect_read(node, key_in_log(7, 0), "first");
     expect_read(node, key_in_log(7, 2), "third");
+}
+
+/* tar takes the size of a log, and reads the header seconds later. The small
+ * write is in the journal, and the large one is nowhere in the copy. */
+TEST_CASE(copy_whose_headers_are_newer_than_its_sizes_opens) {
+    struct node *node = node_with_journal(), *copy = node_new("b");
+
+    put(node, key_in_log(7, 0), "copied");
+    size_t size = file_size("a/07.data");
+    put(node, key_in_log(7, 1), "committed");
+    put(node, key_in_log(7, 0), repeated('v', 40000));
+    pass_time(3);
+    directory_copy("a", "b");
+    MUST("truncate -s %zu b/07.data && cp -R b cut", size);
+    node_start(copy);
+    assert_int_equal(node_logged(copy, "07.data has an unfinished write"), 1);
+    node_restart(copy);
+    expect_read(copy, key_in_log(7, 0), "copied");
+    expect_read(copy, key_in_log(7, 1), "committed");
+
+    /* A log that ends within a record is still corrupt. */
+    node_kill(copy);
+    MUST("rm -r b && mv cut b && truncate -s -1 b/07.data");
+    node_spawn(copy);
+    expect_exit(copy, 1, "07.data is corrupt");
 }
 
 /* The copier takes the journal in pieces, and the commits overtake it. */

@@ -121,6 +121,10 @@ TEST_CASE(old_directory_that_does_not_fit_the_flags_is_not_migrated) {
     node->flags = text("%s -name b", etcd);
     expect_refused_start(node, "belongs to the node a");
     node->flags = etcd;
+
+    int rival = port_listen(node->port);
+    expect_refused_start(node, "cannot listen");
+    close(rival);
     MUST("echo damage >a/view");
     expect_refused_start(node, "view is corrupt");
 }

@@ -173,8 +173,8 @@ run has_keys b new
 
 step "The survivors win, and only the missing keys come from the backup"
 run curl -f -X DELETE '10.0.0.1:8000/key[1-7]'
-on e "$restore"
-on e "backup=$(sed -n 's/ has 195 keys$//p' /run/output); $restore"
+on e "$(code 'merge-XXXXXX')"
+on e "backup=$(sed -n 's/^the keys are in //p' /run/output); $restore"
 run prints '7 good 193 new' sh -c "curl -s -w '\n' '10.0.0.2:8000/key[1-200]' | uniq -c | xargs"
 
 step "Going back in time, on fewer nodes, and after a backup that has failed"
@@ -200,6 +200,7 @@ keys=$(grep -ao 'key[0-9]*' $log | sort -u)
 intact=$(($(echo "$keys" | wc -l) - 1))
 mkdir -p /run/e/aside/a
 sed "s/ $(echo "$keys" | head -n 1) / damage /" $log >/run/e/aside/a/07.corrupt
+touch /run/e/aside/a/07.data
 on e "numbers=07; $(code 'salvage-XXXXXX')"
 on e "tail -n 1 $(sed -n 's/^the keys are in //p' /run/output) | grep ': $intact keys'"
 

@@ -8,22 +8,26 @@ NEEDS='promtool:prometheus zsh'
 replace() {
     on "$1" "$(code 'mkdir -m 750')"
     on "$1" 'test -e ~/estoraje-old/00.data && rm -r ~/estoraje-old /var/estoraje.log'
-    on "$1" "$(code '$/ -replace/')"
+    on "$1" "$(code '(-replace )?')"
     for name in $1; do eventually grep "${2-refilling}" "/run/$name/var/estoraje.log"; done
-    on "$1" "$(code "s/ -replace//g'")"
+    on "$1" "$(code '?)-replace ')"
     on "$1" '! grep -e -replace /etc/default/estoraje'
 }
 
-# salvage MACHINES: Gather their logs on a, merge those that a has named, and restore the result.
+# salvage MACHINES: Gather their logs on a, and merge those that a has named. Then accept the
+# loss on b, and restore the result.
 salvage() {
-    numbers=$(grep -o "$(code 'salvage the logs')[ 0-9]*" /run/a/var/estoraje.log | tail -n 1 | tr -d '[:lower:]')
+    numbers=$(curl -s 10.0.0.1:8000/_ready | grep -o "$(code 'salvage the logs')[ 0-9]*" | tr -d '[:lower:]')
     rm -rf /run/a/aside
     for name in $1; do
         mkdir -p "/run/a/aside/$name"
-        run cp "/run/$name/var/lib/private/estoraje"/*.corrupt "/run/a/aside/$name"
+        run cp "/run/$name/var/lib/private/estoraje"/[0-9][0-9].* "/run/a/aside/$name"
     done
     on a "numbers='$numbers'; $(code 'salvage-XXXXXX')"
-    on a "backup=$(sed -n 's/^the keys are in //p' /run/output); $(code 'before-restore-X')"
+    salvaged=$(sed -n 's/^the keys are in //p' /run/output)
+    on b "$(code 'touch /var')"
+    eventually is_healthy "$1"
+    on a "backup=$salvaged; $(code 'before-restore-X')"
 }
 
 # lose_journal MACHINES: Crash their nodes, delete their journals, and start them again.
@@ -228,15 +232,29 @@ on 'a b c' 'sed -i "0,/^newer$/s//wrong/" /var/lib/private/estoraje/07.data \
 on 'a b c' 'systemctl start estoraje'
 eventually prints 7 count_corrupt /run/a /run/b /run/c
 eventually all_run
-eventually asks_for_consent
-on b "$(code 'touch /var')"
-eventually is_healthy 'a b c'
+eventually sh -c 'curl -s 10.0.0.1:8000/_ready | grep "accept-loss.*salvage the logs 07 12,"'
 mkdir /run/a/var/tmp
 salvage 'a b c'
 
 # In each of the two logs, the key of the damaged record has gone back to an older value.
 run prints 198 sh -c "curl -s -w '\n' '10.0.0.2:8000/key[1-200]' | grep -cx newer"
 on 'a b c' "$clean_up"
+
+# Nodes a and b lose their last records along with their journals.
+step "A salvage keeps the newer values and the deletes of a replica that has survived"
+run curl -f -d doomed '10.0.0.1:8000/doomed[1-50]'
+on a 'mkdir ~/earlier && cp /var/lib/private/estoraje/*.data ~/earlier'
+write_keys c survived
+run curl -f -X DELETE '10.0.0.3:8000/doomed[1-50]'
+lose_journal 'a b'
+eventually sh -c 'curl -s 10.0.0.1:8000/_ready | grep -v unreachable | grep "accept-loss.*salvage"'
+for log in /run/a/earlier/*; do
+    for name in a b; do cp "$log" "/run/$name/var/lib/private/estoraje/$(basename "$log" data)corrupt"; done
+done
+salvage 'a b c'
+run has_keys a survived
+run prints '' curl -s '10.0.0.1:8000/?list&prefix=doomed'
+on 'a b' "$clean_up"
 
 # Node a misses the last writes and deletes, so its files alone would not do.
 step "All of five nodes have lost their journals in a crash"
@@ -251,10 +269,7 @@ write_keys b newest
 run curl -f -X DELETE '10.0.0.2:8000/doomed[1-50]'
 lose_journal 'a b c d e'
 eventually prints 160 count_corrupt /run/[a-e]/var/lib
-eventually grep "salvage the logs $(seq -s ' ' -w 0 31)" /run/a/var/estoraje.log
-on b "$(code 'touch /var')"
-eventually is_healthy 'a b c d e'
-run prints '' curl -s '10.0.0.1:8000/?list'
+eventually sh -c "curl -s 10.0.0.1:8000/_ready | grep -v unreachable | grep 'logs $(seq -s ' ' -w 0 31),'"
 salvage 'a b c d e'
 run has_keys c newest
 run prints '' curl -s '10.0.0.1:8000/?list&prefix=doomed'

@@ -74,7 +74,7 @@ sed -i 's,/usr/sbin/nft,nft,' .ops/estoraje-firewall.service
 run nft 'add table ip docker; add chain ip docker in; add rule ip docker in tcp dport 5432 drop'
 on a "$firewall"
 is_refused a "$firewall"
-on a "$(code 'reload estoraje-firewall')"
+on a "$(code 'restart estoraje-firewall')"
 run prints 2 sh -c "nft list ruleset | grep -cE '5432 drop|reject with'"
 
 step "A backup is restored only once the present keys are saved"
@@ -92,7 +92,8 @@ $restore"
 step "A scratch node whose port is taken imports nothing, and exports nothing"
 try=$(code 'scratch-XXXXXX')
 salvage=$(code 'salvage-XXXXXX')
-mkdir -p /run/a/aside/b && cp /run/b/var/lib/private/estoraje/07.data /run/a/aside/b/07.corrupt
+merge=$(code 'merge-XXXXXX')
+mkdir -p /run/a/aside/b && cp /run/b/var/lib/private/estoraje/07.data /run/a/aside/b
 ./estoraje -port 8199 -dataPath /run/live 2>/dev/null &
 eventually curl -f -d live 127.0.0.1:8199/key1
 is_refused a "$backup prefix=key
@@ -100,18 +101,21 @@ $try"
 run grep 'cannot listen' /run/pasted
 is_refused a "numbers=07
 $salvage"
+is_refused a "$backup
+$merge"
 run prints '' find /run/a/var/tmp -name keys
 kill $! && wait $!
 
-step "Both need their variables and their files, and work in each shell"
+step "These blocks need their variables and their files, and work in each shell"
 is_refused a "$try"
+is_refused a "$merge"
 is_refused a "$salvage"
 is_refused a "numbers='07 12'
 $salvage"
 for shell in 'bash -i' 'dash -i' 'zsh -fis +Z'; do
-    printf '%s\n' "$backup prefix=key1 numbers='07 07'" "$try" "$salvage" |
+    printf '%s\n' "$backup prefix=key1 numbers='07 07'" "$try" "$merge" "$salvage" |
         enter a "setsid -w $shell" >/run/pasted 2>&1
-    run prints 2 grep -ac 'the keys are in /var' /run/pasted
+    run prints 3 grep -ac 'the keys are in /var' /run/pasted
 done
 run sh -c '! curl -s 127.0.0.1:8199'
 
@@ -128,10 +132,11 @@ is_refused c "$(code 'aside=')"
 is_refused c "($(code 'rm -r "${aside'))"
 is_refused c "($(code 'touch "${logs'))"
 
-step "The flag -replace is added only once"
-on c "$(code '$/ -replace/')"
-on c "$(code '$/ -replace/')"
-run prints ' -replace' grep -o ' -replace.*' /run/c/etc/default/estoraje
+step "The flag -replace is added only once, and within any quotes"
+sed -i 's/=\(.*\)/="\1"/' /run/c/etc/default/estoraje
+on c "$(code '(-replace )?')"
+on c "$(code '(-replace )?')"
+run grep '^FLAGS="-replace -name c .*2379"$' /run/c/etc/default/estoraje
 
 # This docker only notes its arguments. Nothing answers on the load balancer's port.
 step "In Compose, a volume is deleted only if the other nodes can serve all keys"

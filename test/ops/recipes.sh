@@ -62,9 +62,15 @@ done
 run prints 'a b/c d' curl -s 'localhost:8000/zsh/a%20b/c%20d'
 rm 'my tree/largest'
 
-step "A tree that is published again has none of its old files"
-succeeds dash "tree='my tree' url=localhost:8000/dash" "$publish_tree"
-succeeds dash 'tree=copy url=localhost:8000/dash' "$fetch_tree"
+step "A tree is never published over another, at the top, or without files"
+mkdir nothing
+is_refused "tree='my tree' url=localhost:8000/dash" "$publish_tree"
+is_refused "tree='my tree' url=localhost:8000/" "$publish_tree"
+is_refused 'tree=nothing url=localhost:8000/new' "$publish_tree"
+
+step "A slash after the URL and a dash before the name do no harm"
+succeeds dash 'tree=-copy url=localhost:8000/dash/' "$fetch_tree"
+rm ./-copy/largest && mv ./-copy copy
 run diff -r 'my tree' copy
 
 step "A tree that is half published, damaged or hostile is not fetched"
@@ -80,7 +86,7 @@ run curl -f -T /run/sums localhost:8000/hostile.sha256
 is_refused 'tree=new url=localhost:8000/hostile' "$fetch_tree"
 
 step "A file of 100 MB goes round, and so does a smaller one at the same URL"
-for round in bash:100000000 dash:40000000 zsh:1; do
+for round in bash:100000000 dash:40000000 dash:0 zsh:1; do
     head -c "${round#*:}" /dev/urandom >'my file'
     succeeds "${round%:*}" "file='my file' url=localhost:8000/image" "$publish_file"
     succeeds "${round%:*}" "file='my copy' url=localhost:8000/image" "$fetch_file"
