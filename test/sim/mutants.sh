@@ -8,6 +8,9 @@
 # A mutant gets up to RUNS random runs. It must be caught in one way or another.
 set -u
 
+# Only their stories find these, so they get random runs only if RUNS is set.
+STORY_ONLY='clean-slate late-have misplaced-note no-old-requests one-witness skipped-epoch'
+
 # mutants.list calls this function for each of its entries.
 mutant() {
     [ "$1" = "$wanted" ] || return 0
@@ -48,10 +51,8 @@ for name in $names; do
         -fsanitize=shift -fno-sanitize-recover || exit 1
     story=$(grep -lx "> without $name" test/stories/*.txt | head -n 1)
     [ -z "$story" ] || test/sim/story.sh "$1" print "$story" >/dev/null || story=
-    case $name in
-    clean-slate | skipped-epoch) runs=0 ;; # Only their stories find these two.
-    *) runs=${RUNS:-3000} ;;
-    esac
+    runs=${RUNS:-3000}
+    case " $STORY_ONLY " in *" $name "*) runs=${RUNS:-0} ;; esac
     RUNS=$runs FAILURES=1 "$1" "$directory/server.so" >"$directory/output" 2>&1
 
     # A crash would show nothing about the simulation's checks, unless it is
