@@ -137,7 +137,7 @@ check check-portable:
 # ---- Fuzzing. build/fuzz-NAME keeps a target's inputs from run to run.
 
 FUZZ_SECONDS ?= 10
-FUZZ_CC = clang $(ALWAYS) -g $(SANITIZE)
+FUZZ_CC = clang-22 $(ALWAYS) -g $(SANITIZE)
 
 # Older sanitizers crash under address space randomization.
 fuzz: fuzz-http fuzz-import fuzz-peer fuzz-log fuzz-journal fuzz-index fuzz-view fuzz-etcd ## Fuzz the parsers (FUZZ_SECONDS=...)
@@ -157,7 +157,7 @@ SHRINK = s/^\(.define MAPPING_MIN\) .*/\1 RECYCLE_BYTES/; \
     s/^\(.define COMMIT_MAX\) .*/\1 (4 * KIB)/
 
 build/fuzzer: test/fuzz/fuzz.c test/fuzz/fuzz.h $(PROGRAM) | platform
-	@CC=clang .ops/need.sh clang sanitizer/asan_interface.h:libclang-rt-dev
+	@CC=clang-22 .ops/need.sh clang-22 sanitizer/asan_interface.h:libclang-rt-22-dev
 	@$(ANNOUNCE) && sed '$(SHRINK)' estoraje.c >$@-server.c
 	@$(FUZZ_CC) -I. -fsanitize=fuzzer-no-link -w -DIS_SERVER -include test/fuzz/fuzz.h \
 	    -fno-zero-initialized-in-bss -c -o $@-server.o $@-server.c

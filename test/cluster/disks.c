@@ -86,7 +86,7 @@ TEST_CASE(repair_finishes_beside_ascending_keys_and_a_slow_disk) {
         put(a, key, value);
         if (writes == HEAD_START)
             node_start(d);
-        if (writes > HEAD_START && node_metric(d, "keys") == MISSED)
+        if (writes > HEAD_START && node_metric(d, "keys") == (double)MISSED)
             break;
         EXPECT(writes < WRITES_MAX, "d does not catch up");
         sleep_ms(PACE_MS);

@@ -136,7 +136,7 @@ TEST_CASE(slow_readers_get_their_values_beside_a_flood_of_uploads) {
                       node->port, i);
     WAIT_UNTIL(node_metric(node, "keys") >= READERS + 8);
 
-    double keys_max = node_metric(node, "keys") + UPLOADS_MAX;
+    double keys_max = node_metric(node, "keys") + (double)UPLOADS_MAX;
     for (int i = 0; i < READERS; i++)
         readers[i] = http_start(node, text("GET /large%d", i), "", NULL);
     for (int i = 0; i < READERS; i++) {
@@ -401,7 +401,7 @@ TEST_CASE(million_keys_move_and_then_cost_nothing) {
     a->flags = "-sync second";
     node_start(a);
     file_write("new-keys.lua", new_keys, strlen(new_keys));
-    while (node_metric(a, "keys") < KEYS)
+    while (node_metric(a, "keys") < (double)KEYS)
         MUST("wrk -t1 -c64 -d1 -s new-keys.lua http://127.0.0.1:%d >wrk.log",
              a->port);
     node_stop(a);

@@ -80,7 +80,7 @@
 
 #define SETS(old, new)                                               \
     "partition 00 old " #old " new " #new "\npartition 01 old " #old \
-                                          " new " #new "\n"
+    " new " #new "\n"
 
 /* The node's own salt is 11111111, like all of its random numbers. */
 #define LOG(nn, rest) \

@@ -137,7 +137,7 @@ void __asan_handle_no_return(void) {
 static struct counter {
     const char *name;
     long total;
-} * counters;
+} *counters;
 
 #define COUNTERS_MAX 100
 

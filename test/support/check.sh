@@ -30,10 +30,15 @@ if [ "$1" = check-portable ]; then
     exit
 fi
 
-.ops/need.sh gcc clang musl-gcc:musl-tools clang-format clang-tidy shellcheck mandoc \
+.ops/need.sh gcc clang-22 musl-gcc:musl-tools clang-format-22 clang-tidy-22 shellcheck mandoc \
     cmocka.h:libcmocka-dev fuse3/fuse_opt.h:libfuse3-dev
+[ "$(gcc -dumpversion | cut -d . -f 1)" -ge 16 ] ||
+    { echo 'This check needs GCC 16 or later. Put it in PATH as gcc.' >&2 && exit 1; }
 FLAGS="$FLAGS -idirafter build/tools/include"
-for cc in gcc clang musl-gcc; do
+
+# The server must also build with whatever compiler a system has, so it is valid C11.
+gcc $FLAGS -std=c11 -Werror -fsyntax-only estoraje.c ring.c
+for cc in gcc clang-22 musl-gcc; do
     $cc $FLAGS -Werror -O2 -o build/checked estoraje.c ring.c
 done
 
@@ -66,10 +71,10 @@ scripts=$({ find .ci .ops test bench -name '*.sh' &&
 
 # server.c needs a file that test/sim/build.sh makes.
 for file in $(echo "$sources" | grep '^[a-z]*/.*c$' | grep -v sim/server.c); do
-    clang $FLAGS -Werror -fsyntax-only "$file"
+    clang-22 $FLAGS -Werror -fsyntax-only "$file"
     gcc $FLAGS -Werror -fsyntax-only "$file"
 done
-clang-format --dry-run -Werror $sources
+clang-format-22 --dry-run -Werror $sources
 
 # clang-format leaves comments as they are.
 awk 'length > 80 { print FILENAME ":" FNR ": over 80 columns"; bad = 1 }
@@ -115,5 +120,5 @@ CC=true test/sim/build.sh estoraje.c build/tidy
 
 # We hide the output of a run without findings, which counts those in the old lines.
 printf '%s\n' $changed | xargs -I {} -P "$(nproc)" \
-    clang-tidy -quiet -line-filter="[${filter%,}]" {} -- -xc $FLAGS -Ibuild/tidy >build/tidy/log 2>&1 ||
+    clang-tidy-22 -quiet -line-filter="[${filter%,}]" {} -- -xc $FLAGS -Ibuild/tidy >build/tidy/log 2>&1 ||
     { grep -v ' generated\.$' build/tidy/log; exit 1; }

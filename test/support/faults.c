@@ -336,6 +336,8 @@ int fcntl64(int fd, int command, ...) {
     if (command == F_FULLFSYNC)
         return descriptor_sync(fd, "F_FULLFSYNC");
     va_start(arguments, command);
+
+    /* NOLINTNEXTLINE(*.VAList): The check overlooks the va_start() of C23. */
     void *argument = va_arg(arguments, void *);
     va_end(arguments);
     if (command == F_SETLK && is_directory(fd))
