@@ -89,13 +89,17 @@ TEST_CASE(second_process_cannot_take_the_directory_of_a_member) {
     assert_true(cluster_is_settled());
 }
 
-/* Each node stays in the view, although it is killed once it has got in. Nodes
- * a and b confirm the view. The others come in groups, because each newcomer
- * waits a second for the members that are down. */
+/* Each node stays in the view, although it is killed once it has got in. A
+ * stalled value keeps the move from ending, so a and b suffice to confirm the
+ * view. The others come in groups, because each newcomer waits a second for the
+ * members that are down. */
 TEST_CASE(cluster_takes_32_nodes_and_no_more) {
     struct node *group[6];
 
     cluster_start("ab");
+    put(a, "/large", repeated('v', 2 * MIB));
+    node_fault(a, "stalled-values", true);
+    node_fault(b, "stalled-values", true);
     for (size_t count = 2; count < 32; count += COUNT(group)) {
         for (size_t i = 0; i < COUNT(group); i++) {
             group[i] = node_new(text("node%zu", count + i));
