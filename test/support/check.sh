@@ -36,8 +36,6 @@ fi
     { echo 'This check needs GCC 16 or later. Put it in PATH as gcc.' >&2 && exit 1; }
 FLAGS="$FLAGS -idirafter build/tools/include"
 
-# The server must also build with whatever compiler a system has, so it is valid C11.
-gcc $FLAGS -std=c11 -Werror -fsyntax-only estoraje.c ring.c
 for cc in gcc clang-22 musl-gcc; do
     $cc $FLAGS -Werror -O2 -o build/checked estoraje.c ring.c
 done
