@@ -159,7 +159,7 @@ SHRINK = s/^\(.define MAPPING_MIN\) .*/\1 RECYCLE_BYTES/; \
 build/fuzzer: test/fuzz/fuzz.c test/fuzz/fuzz.h $(PROGRAM) | platform
 	@CC=clang-22 .ops/need.sh clang-22 sanitizer/asan_interface.h:libclang-rt-22-dev
 	@$(ANNOUNCE) && sed '$(SHRINK)' estoraje.c >$@-server.c
-	@$(FUZZ_CC) -I. -fsanitize=fuzzer-no-link -w -DIS_SERVER -include test/fuzz/fuzz.h \
+	@$(FUZZ_CC) -I. --embed-dir=. -fsanitize=fuzzer-no-link -w -DIS_SERVER -include test/fuzz/fuzz.h \
 	    -fno-zero-initialized-in-bss -c -o $@-server.o $@-server.c
 	@$(FUZZ_CC) -c -o $@.o $< && $(FUZZ_CC) -fsanitize=fuzzer -o $@ $@.o $@-server.o
 .PHONY: fuzz

@@ -738,7 +738,7 @@ TEST_CASE(each_sync_uses_f_fullfsync_where_that_is_defined) {
                                  "/generation", "/estoraje.journal"};
     struct node *node = node_new("a");
 
-    MUST("${CC:-cc} -std=c2x -pthread -DF_FULLFSYNC=51 -o macos"
+    MUST("${CC:-cc} -std=c23 -pthread -DF_FULLFSYNC=51 -o macos"
          " '%s/estoraje.c' '%s/ring.c'",
          checkout, checkout);
     node->prefix = "sh -c 'shift && exec ./macos \"$@\"' sh";

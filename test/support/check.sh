@@ -56,7 +56,7 @@ fi
 # is_refused CONSTANT VALUE ADVICE: The compiler says what else must hold.
 is_refused() {
     sed "s/^#define $1 .*/#define $1 $2/" estoraje.c |
-        gcc $FLAGS -I. -fsyntax-only -xc - 2>&1 | grep -q "assertion failed.*$3" ||
+        gcc $FLAGS -I. --embed-dir=. -fsyntax-only -xc - 2>&1 | grep -q "assertion failed.*$3" ||
         { echo "estoraje.c does not refuse $2 as $1" && exit 1; }
 }
 is_refused OPS_MAX 40000 'power of two'
@@ -118,5 +118,5 @@ CC=true test/sim/build.sh estoraje.c build/tidy
 
 # We hide the output of a run without findings, which counts those in the old lines.
 printf '%s\n' $changed | xargs -I {} -P "$(nproc)" \
-    clang-tidy-22 -quiet -line-filter="[${filter%,}]" {} -- -xc $FLAGS -Ibuild/tidy >build/tidy/log 2>&1 ||
+    clang-tidy-22 -quiet -line-filter="[${filter%,}]" {} -- -xc $FLAGS -Ibuild/tidy --embed-dir=. >build/tidy/log 2>&1 ||
     { grep -v ' generated\.$' build/tidy/log; exit 1; }
