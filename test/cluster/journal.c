@@ -58,6 +58,25 @@ TEST_CASE(member_with_the_journal_of_another_is_refilled) {
     expect_refill_after("cp a/estoraje.journal $journal");
 }
 
+/* The replay mends these logs, so only the first start can tell. */
+TEST_CASE(member_sets_all_logs_aside_that_have_been_put_back) {
+    cluster_start("abc");
+    MUST("mkdir copy && cp c/0[37].data copy");
+    put_into_log(c, 3, 1, "later");
+    put_into_log(c, 7, 1, "later");
+    WAIT_UNTIL(shell("[ $(cat c/0[37].data | grep -c later) = 2 ]") == 0);
+    pass_time(30);
+    WAIT_UNTIL(
+        shell("head -n 1 c/estoraje.journal | grep -q ' \\(.*\\) \\1 '") == 0);
+    node_kill(c);
+    MUST("cp copy/* c");
+    node_spawn(c);
+    expect_exit(c, 1, "ends too early; 2 logs are now set aside");
+
+    cluster_add("c");
+    MUST("grep -q later c/03.data && grep -q later c/07.corrupt");
+}
+
 /* Let a standalone node merge all logs of some nodes, as the guide does. */
 static struct node *salvager_start(const char *names) {
     struct node *salvager = node_new("salvager");

@@ -698,24 +698,134 @@ TEST_CASE(earlier_copy_of_the_journal_ends_the_node_without_a_loss) {
     keys_expect(node, 3, "new");
 }
 
-/* ---- Copies and limits */
+/* ---- Damage that no crash explains. The copy of a running node can look just
+ * the same, so these tests are for both. */
 
-/* The large record is in neither copy, so the journal's last one has a gap. */
-TEST_CASE(copy_of_a_running_node_opens_without_its_last_writes) {
+/* Expect three starts to exit, and to name both causes. The first may replay
+ * the journal, but must take nothing from any file. */
+static void expect_refusals(struct node *node, const char *fact) {
+    char *records = output("cat %s/*.data | grep -ac value-", node->name);
+
+    node_spawn(node);
+    expect_exit(node, 1, fact);
+    assert_int_equal(node_logged(node, "unfinished write"), 0);
+    MUST("[ $(cat %s/*.data | grep -ac value-) -ge %ld ]", node->name,
+         strtol(records, nullptr, 10));
+    expect_refused_start(node, "if the disk has lost data");
+    expect_refused_start(node, "the copy of a running node");
+    expect_refused_start(node, "accept-loss");
+}
+
+static void loss_accept(struct node *node) {
+    MUST("touch %s/accept-loss", node->name);
+    node_start(node);
+    node_restart(node);
+}
+
+TEST_CASE(bad_bit_in_an_early_commit_is_refused_and_costs_only_that_commit) {
     struct node *node = node_with_journal();
 
-    put(node, "/key", "copied");
+    keys_put(node, 600, "");
+    node_cut_power(node);
+    journal_flip_bit("value-0-");
+    expect_refusals(node, JOURNAL " is corrupt");
+
+    loss_accept(node);
+    expect_read(node, "/0", nullptr);
+    for (int i = 1; i < 600; i++)
+        expect_read(node, text("/%d", i), text("value-%d-", i));
+}
+
+/* These records are too large for the journal. */
+TEST_CASE(log_that_ends_at_a_record_below_its_header_is_refused) {
+    struct node *node = node_with_journal();
+    char *key = key_in_log(7, 0);
+
+    put(node, key, "value-old");
+    size_t size = file_size("a/07.data");
+    put(node, key, repeated('v', 40000));
+    pass_time(3);
+    node_kill(node);
+    MUST("truncate -s %zu a/07.data", size);
+    expect_refused_start(node, "07.data is corrupt");
+    expect_refusals(node, "07.data is corrupt");
+
+    loss_accept(node);
+    expect_read(node, key, "value-old");
+}
+
+/* Return a node that has crashed, and whose logs have then been put back from
+ * 25 seconds before. The journal has all that they lack. */
+static struct node *node_with_earlier_logs(void) {
+    struct node *node = node_with_journal();
+
+    keys_put(node, 100, "copied");
+    MUST("mkdir copy && cp a/*.data copy");
+    keys_put(node, 100, "later");
+    pass_time(25);
+    node_kill(node);
+    MUST("cp copy/* a");
+    return node;
+}
+
+TEST_CASE(logs_that_are_put_back_after_a_crash_are_refused_before_a_replay) {
+    struct node *node = node_with_earlier_logs();
+
+    expect_refused_start(node, "put them into a new directory");
+    expect_refusals(node, "ends too early");
+    MUST("mkdir new && mv a/*.data new && rm -r a && mv new a");
+    node_start(node);
+    keys_expect(node, 100, "copied");
+}
+
+TEST_CASE(short_logs_that_the_replay_mends_need_no_salvage) {
+    struct node *node = node_with_earlier_logs();
+
+    loss_accept(node);
+    keys_expect(node, 100, "later");
+    assert_true(node_metric(node, "corrupt_logs") == 0);
+}
+
+/* The journal still has the commits of the longer file before the compaction,
+ * and those of an earlier process, whose frames have the same numbers. */
+TEST_CASE(checkpoints_of_other_files_do_not_make_a_log_short) {
+    struct node *node = node_with_journal();
+    char *key = key_in_log(7, 0), *filler = repeated('v', FILLER_BYTES);
+
+    for (int i = 0; i < 50; i++)
+        put(node, key, filler);
+    put(node, key, "last");
+    WAIT_UNTIL(node_metric(node, "log_bytes") < MIB);
+    pass_time(25);
+    node_restart(node);
+    expect_read(node, key, "last");
+
+    keys_put(node, 100, filler);
+    pass_time(25);
+    node_kill(node);
+    MUST("rm a/*.data a/id");
+    node_start(node);
+    put(node, key, "new");
+    pass_time(25);
+    node_restart(node);
+    expect_read(node, key, "new");
+}
+
+/* The large record is in neither copy, so the journal's last one has a gap. */
+TEST_CASE(gap_before_a_commit_is_refused_although_the_journal_is_whole) {
+    struct node *node = node_with_journal();
+
+    put(node, "/key", "value-copied");
     MUST("mkdir copy && cp a/*.data copy");
     put(node, "/key", repeated('v', 40000));
-    put(node, "/key", "later");
+    put(node, "/key", "value-later");
     MUST("cp a/id " JOURNAL " copy");
     node_kill(node);
     MUST("rm -r a && mv copy a");
+    expect_refusals(node, ".data is corrupt");
 
-    node_start(node);
-    assert_int_equal(node_logged(node, "has not stopped cleanly"), 1);
-    assert_int_equal(node_logged(node, "unfinished write"), 1);
-    expect_read(node, "/key", "copied");
+    loss_accept(node);
+    expect_read(node, "/key", "value-later");
 }
 
 /* Make node a's directory a copy that has its logs from before any key of log 7
@@ -723,7 +833,7 @@ TEST_CASE(copy_of_a_running_node_opens_without_its_last_writes) {
 static struct node *node_with_holes(void) {
     struct node *node = node_with_journal();
 
-    put(node, "/key", "copied");
+    put(node, "/key", "value-copied");
     MUST("mkdir copy && cp a/*.data a/id copy");
     put(node, key_in_log(7, 0), "first");
     put(node, key_in_log(7, 1), "missed");
@@ -735,16 +845,15 @@ static struct node *node_with_holes(void) {
     return node;
 }
 
-TEST_CASE(journal_with_holes_is_replayed_up_to_the_first_gap_of_each_log) {
+TEST_CASE(journal_with_holes_is_refused_and_only_a_log_with_a_gap_salvaged) {
     struct node *node = node_with_holes();
 
-    node_start(node);
-    assert_int_equal(node_logged(node, JOURNAL " has holes"), 1);
-    assert_int_equal(node_logged(node, "07.data has an unfinished write"), 1);
-    node_restart(node);
-    expect_read(node, "/key", "copied");
+    expect_refusals(node, JOURNAL " is corrupt");
+    loss_accept(node);
+    assert_string_equal(output("ls a/*.corrupt"), "a/07.corrupt\n");
+    expect_read(node, "/key", "value-copied");
     expect_read(node, key_in_log(7, 0), "first");
-    expect_read(node, key_in_log(7, 2), NULL);
+    expect_read(node, key_in_log(7, 2), "third");
     expect_read(node, key_in_log(8, 0), "elsewhere");
 }
 
@@ -762,32 +871,29 @@ TEST_CASE(accepting_a_loss_keeps_the_commits_behind_a_hole) {
 }
 
 /* tar takes the size of a log, and reads the header seconds later. The small
- * write is in the journal, and the large one is nowhere in the copy. */
-TEST_CASE(copy_whose_headers_are_newer_than_its_sizes_opens) {
+ * write is in the journal, and the large one is nowhere in the copy. In the
+ * second round, the copy ends within the small one. */
+TEST_CASE(copy_whose_headers_are_newer_than_its_sizes_needs_accept_loss) {
     struct node *node = node_with_journal(), *copy = node_new("b");
 
-    put(node, key_in_log(7, 0), "copied");
+    put(node, key_in_log(7, 0), "value-copied");
     size_t size = file_size("a/07.data");
     put(node, key_in_log(7, 1), "committed");
     put(node, key_in_log(7, 0), repeated('v', 40000));
     pass_time(3);
-    directory_copy("a", "b");
-    MUST("truncate -s %zu b/07.data && cp -R b cut", size);
-    node_start(copy);
-    assert_int_equal(node_logged(copy, "07.data has an unfinished write"), 1);
-    node_restart(copy);
-    expect_read(copy, key_in_log(7, 0), "copied");
-    expect_read(copy, key_in_log(7, 1), "committed");
-
-    /* A log that ends within a record is still corrupt. */
-    node_kill(copy);
-    MUST("rm -r b && mv cut b && truncate -s -1 b/07.data");
-    node_spawn(copy);
-    expect_exit(copy, 1, "07.data is corrupt");
+    for (size_t extra_bytes = 0; extra_bytes <= 20; extra_bytes += 20) {
+        directory_copy("a", "b");
+        MUST("truncate -s %zu b/07.data", size + extra_bytes);
+        expect_refusals(copy, "07.data is corrupt");
+        loss_accept(copy);
+        expect_read(copy, key_in_log(7, 0), "value-copied");
+        expect_read(copy, key_in_log(7, 1), "committed");
+        node_kill(copy);
+    }
 }
 
 /* The copier takes the journal in pieces, and the commits overtake it. */
-TEST_CASE(slow_copy_of_a_busy_node_opens) {
+TEST_CASE(slow_copy_of_a_busy_node_needs_accept_loss) {
     struct node *node = node_with_journal(), *copy = node_new("b");
 
     keys_put(node, 100, "before");
@@ -801,10 +907,12 @@ TEST_CASE(slow_copy_of_a_busy_node_opens) {
     MUST("tail -c +%zu " JOURNAL " | cat pieces - >b/estoraje.journal",
          4 * MIB + 1);
     MUST("cp a/[123]*.data b");
-    node_start(copy);
-    assert_int_equal(node_logged(copy, "has holes"), 1);
+    expect_refusals(copy, "b/estoraje.journal is corrupt");
+    loss_accept(copy);
     keys_expect(copy, 100, "before");
 }
+
+/* ---- Limits */
 
 TEST_CASE(node_whose_files_must_be_small_works_without_a_journal) {
     struct node *node = node_prepare();

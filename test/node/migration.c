@@ -291,14 +291,28 @@ static void expect_whole_directories_of(const char *commit) {
     expect_whole_directory(node, old_prefix, node_kill, "");
 }
 
-TEST_CASE(directories_of_version_6_0_open_whole) {
-    char *old_prefix = old_server(VERSION_6_0);
+/* From version 6.0 on, a power cut leaves records only in the journal. */
+static void expect_whole_directories_with_journals_of(const char *commit) {
+    char *old_prefix = old_server(commit);
     struct node *node = node_new("a");
 
     expect_whole_directory(node, old_prefix, node_stop, "");
     expect_whole_directory(node, old_prefix, node_kill, "");
     node_fault(node, "noted-syncs", true);
     expect_whole_directory(node, old_prefix, node_cut_power, "");
+}
+
+TEST_CASE(directories_of_version_6_1_open_whole) {
+    expect_whole_directories_with_journals_of(VERSION_6_1);
+}
+
+TEST_CASE(directories_of_version_6_0_open_whole) {
+    expect_whole_directories_with_journals_of(VERSION_6_0);
+}
+
+TEST_CASE(version_6_1_opens_a_directory_after_a_stop) {
+    expect_whole_directory(node_new("a"), "", node_stop,
+                           old_server(VERSION_6_1));
 }
 
 TEST_CASE(version_6_0_opens_a_directory_after_a_stop) {

@@ -188,6 +188,7 @@ TEST_CASE(only_the_first_start_after_a_stop_leaves_the_values_alone) {
     struct node *node = node_with_saved_index();
 
     assert_false(start_reads_values(node));
+    assert_int_equal(node_logged(node, "took 32 of 32 logs from the saved"), 1);
     MUST("test ! -e " INDEX);
     expect_saved_keys(node);
     char *listing = http(node, "GET /?list&sizes", "", NULL).body;
@@ -223,6 +224,12 @@ TEST_CASE(log_is_read_if_it_or_its_saved_index_has_changed) {
     /* A change to another log does not matter. */
     MUST("touch a/08.data");
     assert_false(start_reads_values(node));
+    assert_int_equal(node_logged(node, "took 31 of 32 logs from the saved"), 1);
+
+    node_stop(node);
+    MUST("chown -R $(id -u) a");
+    node_start(node);
+    assert_int_equal(node_logged(node, "took 0 of 32 logs from the saved"), 1);
 }
 
 TEST_CASE(stop_goes_without_a_saved_index_if_the_disk_is_full) {
