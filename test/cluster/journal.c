@@ -137,6 +137,26 @@ TEST_CASE(member_needs_no_journal_after_a_clean_stop) {
     assert_string_equal(file_read("c/view", NULL), view);
 }
 
+/* Each member is copied, stopped and copied again, just after some writes. */
+TEST_CASE(members_that_rsync_moves_together_keep_their_logs) {
+    const char *pass = "for n in a b c; do rsync -a --delete $n moved; done";
+
+    test_needs("rsync");
+    cluster_start("abc");
+    char *view = file_read("a/view", nullptr);
+    MUST("%s", pass);
+    batch_put(a, keys);
+    MUST("%s", pass);
+    cluster_signal("abc", SIGTERM);
+    for (const char *name = "abc"; *name != '\0'; name++)
+        expect_exit(node_named(*name), 0, "stopped");
+    MUST("%s && rm -r a b c && mv moved/* .", pass);
+
+    cluster_add("abc");
+    batch_expect(b, keys);
+    assert_string_equal(file_read("a/view", nullptr), view);
+}
+
 /* A program such as `jdupes -L` would turn equal files into links to one. That
  * does harm to those which a node changes in place. */
 static void expect_different_files(void) {
