@@ -5,6 +5,7 @@
  */
 #include "../support/cluster.h"
 
+#include <netinet/in.h>
 #include <sys/socket.h>
 
 #define ADVICE "etcdctl put"
@@ -444,6 +445,37 @@ static void impostor_answer(int listener, const char *answer) {
     impostor_send(listener, answer, strlen(answer));
 }
 
+/* Each byte comes well within the timeout, but the reply would never end. */
+TEST_CASE(url_that_trickles_does_not_keep_a_node_from_the_next) {
+    int port = port_reserve(), listener = port_listen(port), fd;
+
+    cluster_create();
+    a->flags =
+        text("-etcd http://127.0.0.1:%d,http://127.0.0.1:%d", port, etcd.port);
+    node_spawn(a);
+    WAIT_UNTIL((fd = accept(listener, nullptr, nullptr)) >= 0);
+    WAIT_UNTIL(is_listening(a));
+    WAIT_UNTIL(send(fd, " ", 1, MSG_NOSIGNAL) < 0);
+    await_etcd(a, true);
+}
+
+TEST_CASE(silent_address_of_a_hostname_leaves_time_for_the_next) {
+    cluster_create();
+    int listener = socket(AF_INET, SOCK_STREAM, 0);
+    int filler = socket(AF_INET, SOCK_STREAM, 0);
+    struct sockaddr_in silent = {.sin_family = AF_INET,
+                                 .sin_port = htons((uint16_t)etcd.port),
+                                 .sin_addr = {htonl(INADDR_LOOPBACK + 1)}};
+
+    assert_int_equal(bind(listener, (void *)&silent, sizeof silent), 0);
+    assert_int_equal(listen(listener, 0), 0);
+    assert_int_equal(connect(filler, (void *)&silent, sizeof silent), 0);
+    a->host = "127.0.0.2";
+    a->prefix = "env ADDRESSES=127.0.0.2,127.0.0.1";
+    node_spawn(a);
+    WAIT_UNTIL(access("a/view", F_OK) == 0);
+}
+
 /* Return the first line in which a node says that it cannot use etcd. Expect
  * that this line does not call etcd silent. */
 static char *expect_complaint(const struct node *node) {
@@ -542,7 +574,7 @@ TEST_CASE(founder_keeps_its_id_while_its_proposal_is_in_doubt) {
         node_spawn(node);
         impostor_answer(listener, no_view);
         await_etcd(node, true);
-        MUST("printf %%3s >>time-passed");
+        MUST("printf %%5s >>time-passed");
         impostor_answer(listener, no_view);
         impostor_answer(listener, "");
         node_kill(node);

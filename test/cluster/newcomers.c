@@ -8,6 +8,8 @@
  */
 #include "../support/cluster.h"
 
+#include <sys/socket.h>
+
 #define ROLLED_BACK "etcd has lost the newest view"
 #define UNCONFIRMED "no member confirms"
 #define TOO_FEW     "too few members confirm"
@@ -212,6 +214,51 @@ TEST_CASE(newcomers_found_no_cluster_in_a_second_etcd) {
     cluster_spawn("de");
     expect_no_founding("de");
     batch_expect(a, old_keys);
+}
+
+/* Two URLs take connections, and never answer. The member has just turned to
+ * the first of them when etcd is back, and the empty nodes have etcd first. */
+TEST_CASE(newcomers_wait_for_a_member_that_tries_silent_urls) {
+    int first = port_reserve(), second = port_reserve();
+    int listener = port_listen(first);
+
+    port_listen(second);
+    cluster_create();
+    for (const char *name = "abcd"; *name != '\0'; name++)
+        node_named(*name)->flags =
+            text("%s,http://127.0.0.1:%d,http://127.0.0.1:%d",
+                 node_named(*name)->flags, first, second);
+    cluster_add("ab");
+    batch_put(a, old_keys);
+    node_kill(b);
+    etcd_kill();
+    WAIT_UNTIL(accept(listener, nullptr, nullptr) >= 0);
+    cluster_signal("a", SIGSTOP);
+
+    MUST("rm -r etcd");
+    etcd_start();
+    cluster_spawn("cd");
+    WAIT_UNTIL(is_listening(c) && is_listening(d));
+    sleep_ms(MOMENT_MS);
+    cluster_signal("a", SIGCONT);
+    expect_no_founding("cd");
+}
+
+TEST_CASE(placeholder_names_the_member_that_undoes_each_delete) {
+    cluster_start("ab");
+    node_kill(a);
+    etcdctl("del estoraje/view");
+    char *writer = text("b at 127.0.0.1:%d", b->port);
+    WAIT_UNTIL(etcd_view()[0] != '\0');
+    assert_string_equal(
+        etcd_view(),
+        text("no view: a member has found none, so put the newest back\n%s\n\n",
+             writer));
+
+    /* Version 6.1 takes it for a placeholder too. */
+    expect_kept_waiting("c", writer);
+    d->prefix = old_server(VERSION_6_1);
+    expect_kept_waiting("d", ROLLED_BACK);
 }
 
 TEST_CASE(placeholder_of_a_cluster_that_is_gone_can_be_deleted) {

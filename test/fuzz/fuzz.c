@@ -663,7 +663,7 @@ int fake_accept(int fd) {
 }
 
 /* Only etcd and b can be reached. */
-int fake_connect(int fd) {
+int fake_connect(int fd, const struct sockaddr *, socklen_t) {
     if (process.port == 2379) {
         process.etcd_caller = fd;
         return 0;

@@ -49,7 +49,7 @@ int fake_socket(void);
 int fake_listen(int fd);
 int fake_getsockname(struct sockaddr *address);
 int fake_accept(int fd);
-int fake_connect(int fd);
+int fake_connect(int fd, const struct sockaddr *address, socklen_t len);
 ssize_t fake_read(int fd, void *to, size_t len);
 int fake_poll(struct pollfd *fds, nfds_t count, int timeout_ms);
 
@@ -76,13 +76,15 @@ int fake_poll(struct pollfd *fds, nfds_t count, int timeout_ms);
 #define listen(fd, backlog)               fake_listen(fd)
 #define getsockname(fd, address, len)     fake_getsockname(address)
 #define accept(fd, ...)                   fake_accept(fd)
-#define connect(fd, ...)                  fake_connect(fd)
+#define connect                           fake_connect
 #define read(...)                         fake_read(__VA_ARGS__)
 #define poll(...)                         fake_poll(__VA_ARGS__)
 #define mkdir(...)                        0
 #define chdir(...)                        0
 #define sigaction(...)                    0
 #define freeaddrinfo(...)                 0
+#define nanosleep(...)                    0
+#define utimensat(...)                    0
 #define bind(...)                         0
 
 /* The server's variables go into a section that we reset for each start. */

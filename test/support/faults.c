@@ -46,9 +46,9 @@
  *     traced-syncs     that file gets a line "fsync PATH" or "F_FULLFSYNC PATH"
  *                      for each sync
  *
- * As on macOS, fcntl() has the command F_FULLFSYNC, SO_SNDTIMEO never ends a
- * connect(), and poll() fails if it gets more than 10,240 descriptors. getcwd()
- * opens and closes the directory, as glibc's does after `umount -l`.
+ * As on macOS, fcntl() has the command F_FULLFSYNC, and poll() fails if it gets
+ * more than 10,240 descriptors. getcwd() opens and closes the directory, as
+ * glibc's does after `umount -l`.
  *
  * If $ADDRESSES is set, each hostname resolves to the addresses in that list,
  * which are separated by commas.
@@ -432,13 +432,6 @@ int clock_gettime(clockid_t id, struct timespec *now) {
 }
 
 /* ---- The network */
-
-/* Only the workers' sockets have this option, and their writes are short. */
-int setsockopt(int fd, int level, int name, const void *value, socklen_t len) {
-    if (level == SOL_SOCKET && name == SO_SNDTIMEO)
-        return 0;
-    return REAL(setsockopt)(fd, level, name, value, len);
-}
 
 /* The node will try again at once, so a pause keeps it from spinning. */
 ssize_t writev(int fd, const struct iovec *parts, int count) {
