@@ -704,12 +704,13 @@ TEST_CASE(earlier_copy_of_the_journal_ends_the_node_without_a_loss) {
 /* Expect three starts to exit, and to name both causes. The first may replay
  * the journal, but must take nothing from any file. */
 static void expect_refusals(struct node *node, const char *fact) {
-    char *records = output("cat %s/*.data | grep -ac value-", node->name);
+    char *records =
+        output("cat %s/*.data | grep -a value- | wc -l", node->name);
 
     node_spawn(node);
     expect_exit(node, 1, fact);
     assert_int_equal(node_logged(node, "unfinished write"), 0);
-    MUST("[ $(cat %s/*.data | grep -ac value-) -ge %ld ]", node->name,
+    MUST("[ $(cat %s/*.data | grep -a value- | wc -l) -ge %ld ]", node->name,
          strtol(records, nullptr, 10));
     expect_refused_start(node, "if the disk has lost data");
     expect_refused_start(node, "the copy of a running node");
