@@ -42,7 +42,8 @@ step "The command line"
 run sh -c '.ops/estoraje-backup -help | grep Usage'
 for arguments in '' $out "-ume:secret $out 10.0.0.1:8000" "'' 10.0.0.1:8000" \
     "http://me:secret@10.0.0.1:8000 $out" "me:secret@10.0.0.1:8000 $out" \
-    "$out me:a@secret/b@10.0.0.1:8000"; do
+    "$out me:a@secret/b@10.0.0.1:8000" -keep "-keep $out 10.0.0.1:8000" "-keep 0 $out 10.0.0.1:8000" \
+    "-keep= $out 10.0.0.1:8000" "-keep me:secret@10.0.0.1:8000 $out" "$out 10.0.0.1:8000 -keep 3"; do
     enter e "estoraje-backup $arguments" 2>/run/reason
     run prints 2 echo $?
     run sh -c '! grep secret /run/reason'
@@ -73,6 +74,127 @@ for _ in first second; do
     run prints 14 sh -c "ls $backups/estoraje-2999-* | wc -l"
     run prints 15 sh -c "find $backups -type f -name '*Z' | wc -l"
 done
+
+# ---- Stores that lose their keys. The node on this port is empty.
+./estoraje -port 8101 -dataPath /run/emptied 2>/dev/null &
+node=$!
+emptied=127.0.0.1:8101
+eventually curl -f $emptied/_ready
+
+# The scripts below take the time from this date. Each day is in January 2030.
+mkdir /run/clock
+printf '#!/bin/sh\necho "2030-01-$(cat /run/day)T043000Z"\n' >/run/clock/date
+chmod +x /run/clock/date
+name_of() { printf '%s\n' "$shelf/estoraje-2030-01-$1T043000Z"; }
+
+# begin_with DAY:KEYS...: The directory $shelf has only such backups.
+begin_with() {
+    rm -rf "$shelf" && mkdir "$shelf"
+    for pair; do
+        printf 'estoraje export 1\nend of the export: %s keys, sum 00000000\n' "${pair#*:}" \
+            >"$(name_of "${pair%:*}")"
+    done
+}
+
+# back_up_on DAY [ARGUMENT...]: By default, back up the empty node, and keep two backups.
+back_up_on() {
+    echo "$1" >/run/day && shift
+    [ $# != 0 ] || set -- -keep 2 "$shelf" $emptied
+    run env PATH="/run/clock:$PATH" .ops/estoraje-backup "$@"
+    cp /run/output /run/said
+}
+
+# shelf_has NAMES: A backup's name is cut down to its day and its suffix.
+shelf_has() { run prints "$1" list_shelf; }
+list_shelf() { (cd "$shelf" && printf '%s\n' *) | sed 's/^estoraje-2030-01-\(..\)T043000Z/\1/' | xargs; }
+
+step "The unit keeps the last good backup of a store that stays empty for 20 nights"
+shelf=$backups
+begin_with 01:200 02:200
+for day in $(seq 10 29); do
+    echo "$day" >/run/day
+    on e "PATH=/run/clock:\$PATH; sed -i.$day 's/^NODES=.*/NODES=$emptied/' /etc/default/estoraje-backup
+        $(code 'restart estoraje-backup')"
+done
+on e 'cd /etc/default && mv estoraje-backup.10 estoraje-backup && rm estoraje-backup.*'
+shelf_has "02.keep $(seq -s ' ' 16 29)"
+
+step "The script says what it has kept, after its usual line, in a directory with any name"
+for shelf in '/run/a b' '/run/[a]*Z.keep' '/run/back\nslash' "/run/two
+lines" ../shelf; do
+    begin_with 01:9 02:9 03:9
+    back_up_on 04
+    shelf_has '02 03.keep 04'
+    run prints "$(name_of 04) has 0 keys
+kept $(name_of 03).keep, because its 9 keys were followed by only 0" cat /run/said
+done
+
+step "Without -keep, it deletes and renames nothing, and a later run still sees the loss"
+begin_with 01:9 02:9
+keep=1 back_up_on 03 "$shelf" $emptied
+shelf_has '01 02 03'
+run prints "$(name_of 03) has 0 keys" cat /run/said
+back_up_on 04 --keep=2 "$shelf" $emptied
+shelf_has '02.keep 03 04'
+
+step "Half the keys are enough, and each of several losses keeps a backup"
+begin_with 01:400
+back_up_on 02 -keep 1 "$shelf" 10.0.0.1:8000
+shelf_has 02
+begin_with 01:401
+back_up_on 02 -keep 1 "$shelf" 10.0.0.1:8000
+back_up_on 03
+back_up_on 04 -keep 1 "$shelf" 10.0.0.1:8000
+back_up_on 05
+shelf_has '01.keep 02.keep 04.keep 05'
+
+step "One loss keeps one backup, also if the clock is behind"
+begin_with 21:9 22:9 23:9
+for day in 01 02 03; do back_up_on $day; done
+shelf_has '03 21 22 23.keep'
+
+step "A loss between two backups that are both behind keeps the earlier one, but never renames the new one"
+begin_with 21:9 22:9
+back_up_on 01 -keep 2 "$shelf" 10.0.0.1:8000
+shelf_has '01 21 22'
+back_up_on 02
+shelf_has '01.keep 02 21 22.keep'
+
+step "Damaged backups do not hide a loss"
+begin_with 01:9 02:9 03:9 04:99999999999999999999
+truncate -s -1 "$(name_of 02)"
+head -c 1M /dev/zero >"$(name_of 03)"
+back_up_on 05
+shelf_has '01.keep 04 05'
+run prints 2 grep -c '' /run/said
+
+step "A name that is taken is not overwritten"
+begin_with 01:9 02:9
+cp "$(name_of 02)" "$(name_of 02).keep"
+echo newer | cat - "$(name_of 01)" >"$(name_of 02)"
+mkdir "$(name_of 02).keep.keep"
+for day in 03 04 05; do back_up_on $day; done
+shelf_has '02.keep 02.keep.keep 02.keep.keep.keep 04 05'
+run prints "$(name_of 02).keep.keep.keep" grep -rlx newer "$shelf"
+
+step "If the rename fails, nothing is deleted, and the next run makes up for it"
+begin_with 01:9 02:9 03:9
+run mount --bind "$(name_of 03)" "$(name_of 03)"
+back_up_on 04
+shelf_has '01 02 03 04'
+run grep '^old backups remain: .*busy' /run/said
+run umount "$(name_of 03)"
+back_up_on 05
+shelf_has '03.keep 04 05'
+
+step "Other files are not counted, compared, renamed or deleted"
+begin_with 01:9 02:9
+for other in "$(name_of 02).gz" "$shelf/estoraje-2030-old-1Z"; do cp "$(name_of 01)" "$other"; done
+ln -s estoraje-2030-old-1Z "$(name_of 03)"
+mkdir "$(name_of 04)" "$shelf/partial-123456"
+back_up_on 05
+shelf_has '01 02.gz 02.keep 03 04 05 estoraje-2030-old-1Z partial-123456'
+kill $node && wait $node
 
 step "The timer's hour exists on the day on which summer time begins"
 hour=$(sed -n 's/^OnCalendar=//p' .ops/estoraje-backup.timer)
