@@ -9,9 +9,8 @@
 #
 # With --fetch, it first tries to get the missing ones from apt. It only unpacks
 # them into build/tools, where the Makefile finds them. That needs no privileges,
-# and starts no service. The exceptions are the compiler, which does not work if
-# it is merely unpacked, and curl, which users type themselves. We install those
-# two in the system, and only if we are root.
+# and starts no service. The exception is curl, which users type themselves. We
+# install that in the system, and only if we are root.
 #
 # shellcheck disable=SC2086 # Lists of packages are split into words.
 set -u
@@ -30,19 +29,17 @@ is_available() {
 list_missing() {
     for pair in "$@"; do
         is_available "${pair%%:*}" || echo "${pair#*:}"
-    done | sed 's/^cc$/gcc/' | sort -u | xargs
+    done | sort -u | xargs
 }
 
 # print_instructions PACKAGES
 print_instructions() {
     echo "These are required but missing: $1"
-    renamed=$(echo "$1" | sed 's/etcd-[a-z]*/etcd/g; s/libc6-dev/glibc-devel/
+    renamed=$(echo "$1" | sed 's/etcd-[a-z]*/etcd/g
         s/cmocka-dev/cmocka-devel libasan libubsan/; s/iproute2/iproute/')
     if [ "$(uname)" != Darwin ]; then
         echo "On Debian or Ubuntu, run as root: apt-get install $1"
         echo "On Fedora, run as root: dnf install $renamed"
-    elif ! is_available stdio.h; then
-        echo "To get a compiler, run: xcode-select --install"
     else
         echo "With Homebrew, run: brew install $renamed"
     fi
@@ -102,8 +99,7 @@ fetch() {
 # Another make may be fetching, so we look for what is missing once it is done.
 provide() {
     mkdir -p build && exec 9>$WORK.lock && flock 9 || return 1
-    basics=$(list_missing "$@" | grep -Eow 'gcc|libc6-dev|curl')
-    [ -z "$basics" ] || install_in_system $basics || return 1
+    if list_missing "$@" | grep -qw curl; then install_in_system curl || return 1; fi
     tools=$(list_missing "$@")
     [ -z "$tools" ] || fetch $tools
 }

@@ -1,15 +1,17 @@
 # The Makefile includes these rules. README.md in this directory describes them.
 
-# The tests, the simulation, the fuzzers and the benchmark wait for this check.
-# If there is no compiler at all, it passes, and a later step says so.
-platform:
+# The tests, the simulation, the fuzzers and the benchmark wait for these checks.
+# The system comes first, because no compiler would help on another one.
+platform: system
+	@$(CHECK_CC)
+system:
 	@if [ "$$(uname)" != Linux ] || echo __GLIBC__ | \
 	    $(CC) -E -include stdio.h -xc - 2>/dev/null | grep -qx __GLIBC__; then \
 	    echo 'This needs Linux with glibc. For a shell that has both, run:' \
 	        'docker compose -f .ops/compose.yaml run --rm shell' >&2; exit 1; fi
 	@test -e /proc/self/fd || { echo 'This needs /proc.' \
 	    'In a chroot, run: mount -t proc proc /proc' >&2; exit 1; }
-.PHONY: platform
+.PHONY: platform system
 
 # ---- Tests with real nodes.
 

@@ -26,6 +26,24 @@ for target in test test-http test-floods test-ops soak fuzz story stories counte
 done
 run test ! -e build
 
+# These stand in for GCC 15, which has all that the probe uses, and for Clang 18.
+for compiler in "$CC -w -U__GNUC__ -D__GNUC__=15" "$CC -w -U__STDC_EMBED_FOUND__" missing; do
+    step "With CC=$compiler, make prints one line, and neither fetches nor installs anything"
+    for target in estoraje start install test test-http story bench; do
+        make -W estoraje.c CC="$compiler" $target >/run/advice 2>&1
+        run prints 2 echo $?
+        run prints 1 grep -c '' /run/advice
+        run grep 'GCC 16.*Getting a compiler' /run/advice
+    done
+done
+run test ! -e build
+run grep -x '### Getting a compiler' README.md
+
+step "The targets that compile nothing need no compiler"
+run make CC=missing estoraje install DESTDIR=/run/installed help stop
+run sh -c 'make CC=missing status 2>&1 | grep "No node responds"'
+run make CC=missing -n clean
+
 # page_shows PATTERN: Chromium runs the ring page's script for a second.
 page_shows() {
     command -v chromium || return 0

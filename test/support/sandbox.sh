@@ -17,7 +17,7 @@ if [ $$ != 1 ]; then
         exit 1
     fi
     exec $isolate env -i PATH="/run/bin:$PATH" LD_LIBRARY_PATH="${LD_LIBRARY_PATH-}" \
-        HOME=/run TMPDIR=/run "$0"
+        CC="${CC:-cc}" HOME=/run TMPDIR=/run "$0"
 fi
 trap 'exit 1' INT TERM
 
