@@ -30,12 +30,14 @@ if [ "$1" = check-portable ]; then
     exit
 fi
 
-.ops/need.sh gcc clang-22 musl-gcc:musl-tools clang-format-22 clang-tidy-22 shellcheck mandoc \
+.ops/need.sh clang-22 musl-gcc:musl-tools clang-format-22 clang-tidy-22 shellcheck mandoc \
     cmocka.h:libcmocka-dev fuse3/fuse_opt.h:libfuse3-dev
 [ "$(gcc -dumpversion | cut -d . -f 1)" -ge 16 ] ||
     { echo 'This check needs GCC 16 or later. Put it in PATH as gcc.' >&2 && exit 1; }
 FLAGS="$FLAGS -idirafter build/tools/include"
 
+# Without this, musl-gcc would run the compiler for which it was packaged.
+export REALGCC=gcc
 for cc in gcc clang-22 musl-gcc; do
     $cc $FLAGS -Werror -O2 -o build/checked estoraje.c ring.c
 done
