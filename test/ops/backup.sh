@@ -160,13 +160,17 @@ shelf_has '01 21 22'
 back_up_on 02
 shelf_has '01.keep 02 21 22.keep'
 
-step "Damaged backups do not hide a loss"
+step "Damaged backups neither hide a loss nor pass for one"
 begin_with 01:9 02:9 03:9 04:99999999999999999999
 truncate -s -1 "$(name_of 02)"
 head -c 1M /dev/zero >"$(name_of 03)"
 back_up_on 05
 shelf_has '01.keep 04 05'
 run prints 2 grep -c '' /run/said
+begin_with 01:200 02:200
+truncate -s -1 "$(name_of 02)"
+back_up_on 03 -keep 1 "$shelf" 10.0.0.1:8000
+shelf_has 03
 
 step "A name that is taken is not overwritten"
 begin_with 01:9 02:9
