@@ -44,6 +44,11 @@ run make CC=missing estoraje install DESTDIR=/run/installed help stop
 run sh -c 'make CC=missing status 2>&1 | grep "No node responds"'
 run make CC=missing -n clean
 
+step "The Dockerfile copies all that the build needs"
+mkdir -p /run/src/.ops
+run sh -ec "$(sed -n 's,^COPY \([^-].*\) /src/,cp \1 /run/src/,p' .ops/Dockerfile)"
+run make -n -C /run/src
+
 # page_shows PATTERN: Chromium runs the ring page's script for a second.
 page_shows() {
     command -v chromium || return 0
