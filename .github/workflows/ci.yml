@@ -2,22 +2,16 @@ on: [push, pull_request]
 jobs:
   ci:
     runs-on: ubuntu-latest
-    # The checks expect root on Debian 12, with mounts, loop devices and namespaces.
+    # The checks expect GCC 16 and root on Debian, with mounts, loop devices and namespaces.
     container:
-      image: debian:12
+      image: gcc:16-trixie
       options: --privileged --init -v /dev:/dev
     steps:
-      # `make check` compares with an old commit. Without git, the checkout would have
-      # no history. And git distrusts the workspace, which another user owns.
-      - run: apt-get update && apt-get install -y git ca-certificates libc6-dev
+      # `make check` compares with an old commit, so it needs the history.
+      # git distrusts the workspace, which another user owns.
       - run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with: { fetch-depth: 0 }
-      # Debian 12 has neither zig nor GCC 16. That compiler must use the system's libraries.
-      - uses: mamba-org/setup-micromamba@v2
-      - run: |
-          micromamba create -q -y -p /opt/gcc -c conda-forge gcc=16
-          printf '#!/bin/sh\nexec /opt/gcc/bin/gcc --sysroot=/ "$@"\n' >/usr/local/bin/gcc
-          chmod +x /usr/local/bin/gcc
-          ln -s gcc /usr/local/bin/cc
+      # .ci/run uses this to get zig, for which Debian has no package.
+      - uses: mamba-org/setup-micromamba@v3
       - run: .ci/run
