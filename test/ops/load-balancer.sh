@@ -20,11 +20,11 @@ balancer_has_all_nodes() {
     prints "$(grep -c 'is DOWN' $log)" grep -c 'is UP' $log
 }
 
-step "The load balancer refuses scripts, and removals however they are spelled, but no keys"
+step "The load balancer keeps a value's sandbox, and refuses removals however they are spelled, but no keys"
 on d "echo 'ExecStart=haproxy -W -f /etc/haproxy/haproxy.cfg \$EXTRAOPTS' \
     >/etc/systemd/system/haproxy.service && touch /etc/default/haproxy"
 on d "$(code 'install -y haproxy')"
-eventually sh -c "curl -fI $balancer/key1 | grep '^content-security-policy: sandbox.$'"
+eventually sh -c "curl -fI $balancer/key1 | grep '^content-security-policy: sandbox allow-scripts'"
 delete() { status -X DELETE --request-target "$1" $balancer; }
 for target in /_nodes/delete/.. /%5fnodes%2fdelete/x "http://$balancer/_nodes/delete/x"; do
     run prints 403 delete "$target"
@@ -84,7 +84,7 @@ start_with_rules 8006 127.0.0.1:8100
 
 # has_header PATH PATTERN
 has_header() { curl -sI "10.0.0.5:8006/$1" | tr -d '\r' | grep -ix "$2"; }
-run curl -fsS --fail-early -d x '10.0.0.5:8006/{cache/first,other,cache/later,a.CSS,releases/1}'
+run curl -fsS --fail-early -d x '10.0.0.5:8006/{cache/first,other,cache/later,a.CSS,a.js,releases/1}'
 run curl -f -H 'Content-Type: text/plain' -d x 10.0.0.5:8006/typed.html
 run has_header cache/first 'TTL: 604[78]..'
 run has_header cache/later 'TTL: 604[78]..'
@@ -92,17 +92,13 @@ run sh -c '! curl -sI 10.0.0.5:8006/other | grep -i ^TTL'
 run has_header other 'Access-Control-Allow-Origin: https://app.example.com'
 run has_header other 'Access-Control-Expose-Headers: ETag, TTL'
 run has_header a.CSS 'Content-Type: text/css'
+run has_header a.js 'Content-Type: text/javascript'
 run has_header typed.html 'Content-Type: text/plain'
 run has_header other 'Content-Type: application/octet-stream'
 run has_header releases/1 'Cache-Control: private, max-age=86400'
 run has_header releases/absent 'Cache-Control: no-cache'
 run has_header other 'Cache-Control: no-cache'
 run sh -c "curl -si -X DELETE $balancer/_nodes/delete/x | grep -i '^cache-control: no-cache'"
-
-step "The ring page says why it stays empty$(command -v chromium >/dev/null || echo ', skipped without chromium')"
-run curl -f -T .ops/ring.html -H 'Content-Type: text/html' $balancer/ring
-! command -v chromium >/dev/null || run sh -c "timeout 60 chromium --headless --no-sandbox --disable-gpu \
-    --dump-dom http://$balancer/ring | grep '<noscript>This page needs its script'"
 
 # A client of HTTP/1.0 may end its side of the connection as soon as it has sent all.
 step "A write whose client half-closes is not answered with an error"
@@ -263,6 +259,16 @@ statuses=$(code 'try()' | awk '$1 == "try" { print $2, $2 }')
 run prints "$statuses" sh -c "$passwords; $(code 'try()')"
 run prints "$statuses" paste_into_zsh "$passwords; $(code 'try()')"
 
+draws_ring() {
+    command -v chromium || return 0
+    timeout 30 chromium --headless --no-sandbox --disable-gpu --ignore-certificate-errors --dump-dom \
+        --virtual-time-budget=1000 "https://reader:$1@$balancer/?ring" >/run/shown
+    grep '>All 32 partitions' /run/shown && prints 3 grep -c '<td>Ready' /run/shown
+}
+
+step "The ring page draws the cluster for a reader$(command -v chromium >/dev/null || echo ', skipped without chromium')"
+eventually draws_ring "$(sh -c "$passwords; echo \$reader" | sed 's/#/%23/')"
+
 step "The unit backs up the secured cluster, and only a writer can restore"
 on e "$(code 'enable --now estoraje-backup')"
 on e "$passwords; $(code .netrc)"
@@ -311,6 +317,7 @@ for cache in first second; do
 done
 run sh -c 'CCACHE_DIR=/run/second ccache --print-stats | grep "^direct_cache_hit.1$"'
 run sh -c 'curl -sI "10.0.0.1:8000/$(curl -s "10.0.0.1:8000/?list&prefix=ccache/&limit=1")" | grep "^TTL: 604"'
+run sh -c 'curl -sI 10.0.0.5:8080/ccache/absent | grep "^content-security-policy: sandbox.$"'
 for target in /key1 '/?list' /_export /ccache/../key1 /ccache/%2e%2e/key1 '/ccache/a?list'; do
     run prints 403 status --request-target "$target" 10.0.0.5:8080
 done
