@@ -53,7 +53,7 @@ run make -n -C /run/src
 page_shows() {
     command -v chromium || return 0
     timeout 30 chromium --headless --no-sandbox --disable-gpu --dump-dom \
-        --virtual-time-budget=1000 http://localhost:8000/ring | grep "$1"
+        --virtual-time-budget=1000 'http://localhost:8000/?ring' | grep "$1"
 }
 
 # Leave out blanks, and the versions and checksums that differ from run to run.
@@ -79,6 +79,14 @@ sh -c "exec ./$(sed -n 's/\\-/-/g; s/\\(ti/~/; /^estoraje /p' .ops/estoraje.1) -
 eventually grep ' ready$' /run/messages
 run prints hello sh -e /run/example
 kill $! && wait $!
+
+step "make start points to the ring page, and leaves a user's key ring alone"
+run curl -f -d mine localhost:8000/ring
+run make start
+page=$(grep -o 'http://localhost:8000/[^ ]*' /run/output)
+run prints mine curl -s localhost:8000/ring
+run sh -c "curl -fsS '$page' | cmp - .ops/ring.html"
+run grep -F "<$page>" README.md
 
 step "make start adds a removed node again only if asked, and then keeps it"
 run make stop start
