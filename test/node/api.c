@@ -239,6 +239,27 @@ TEST_CASE(browsers_are_told_not_to_guess_a_type) {
           {"GET /_cluster_status", "", 200, NULL, nosniff});
 }
 
+/* The key "ring" is a user's, and only the exact query leads to the page. */
+TEST_CASE(ring_page_is_built_in_and_takes_no_key) {
+    const char *page = file_read(text("%s/.ops/ring.html", checkout), nullptr);
+    const char *length = text("Content-Length: %zu\r\n", strlen(page));
+
+    STEPS({"GET /?ring", "", 200, page, TYPE("text/html; charset=utf-8")},
+          {"GET /?ring", "", 200, page, "Security-Policy: default-src 'none';"},
+          {"HEAD /?ring", "", 200, "", length},
+          {"GET /?list", "", 200, ""},
+          {"PUT /ring", "", 200, "mine"},
+          {"PUT /?ring", "", REFUSED, "other"},
+          {"POST /?ring", "", REFUSED, "other"},
+          {"DELETE /?ring", "", REFUSED},
+          {"GET /?ring&x", "", 400},
+          {"GET /?list&ring", "", 400},
+          {"GET /ring?ring", "", 200, "mine"},
+          {"GET /?ring", "", 200, page},
+          {"GET /?list", "", 200, "ring\n"},
+          {"GET /", "", 200, nullptr, "/?ring"});
+}
+
 TEST_CASE(read_gets_304_if_the_client_has_the_value) {
     const char *long_tag = repeated('0', 2000);
 
@@ -431,6 +452,43 @@ TEST_CASE(curl_stores_an_empty_value_only_if_it_is_given_one) {
                    cases[i][0], node->port);
         assert_string_equal(status, cases[i][1]);
         expect_read(node, "/key", cases[i][2]);
+    }
+}
+
+/* Expect a response to have one policy, which runs a page in an origin of its
+ * own, and no header of CORS, which would let that origin read our keys. */
+static void expect_sandbox(const struct node *node, const char *line,
+                           const char *headers, int status) {
+    const char *from_page = text("Origin: null\r\n%s", headers);
+    struct response response =
+        http_expect(node, line, from_page, nullptr, status);
+    const char *policy = response_header(response, "Content-Security-Policy");
+    const char *start = "sandbox allow-scripts";
+
+    EXPECT(strncmp(policy, start, strlen(start)) == 0 &&
+               occurrences(response.head, "Content-Security-Policy") == 1 &&
+               strcasestr(policy, "allow-same-origin") == nullptr &&
+               strcasestr(response.head, "Access-Control-") == nullptr,
+           "%s got:\n%s", line, response.head);
+    response_free(response);
+}
+
+/* test/ops/pages.sh shows what a browser makes of this policy. */
+TEST_CASE(every_value_is_in_a_sandbox) {
+    const char *types[] = {"", TYPE("text/html"), TYPE("image/svg+xml"),
+                           TYPE("application/pdf")};
+    const char *values[] = {"small", repeated('x', MIB)};
+    struct node *node = node_run("");
+
+    for (size_t i = 0; i < COUNT(types); i++) {
+        for (size_t j = 0; j < COUNT(values); j++) {
+            http_expect(node, "PUT /key", types[i], values[j], 200);
+            expect_sandbox(node, "GET /key", "", 200);
+            expect_sandbox(node, "HEAD /key", "", 200);
+            expect_sandbox(node, "GET /key", RANGE("1-"), 206);
+            expect_sandbox(node, "GET /key", IF_NONE_MATCH("*"), 304);
+            expect_sandbox(node, "HEAD /key", IF_NONE_MATCH("*"), 304);
+        }
     }
 }
 
