@@ -201,8 +201,10 @@ step "A page that gets its type from HAProxy is in the same sandbox"
 reports $BALANCER/page.html "$EMBEDS $READS_NOTHING"
 
 step "A page can open a PDF in a new tab, and can start a download"
-echo '<script>open("paper"); location = "untyped"</script>' | store links text/html
-opens $NODE/links 'The paper'
+echo '<script>onload = () => open("paper")</script>' | store opener text/html
+opens $NODE/opener 'The paper'
+echo '<script>onload = () => location = "untyped"</script>' | store downloader text/html
+visit $NODE/downloader
 eventually prints bytes cat /run/Downloads/untyped
 
 step "A page has no storage, but the recipe gives it a substitute"
