@@ -422,9 +422,7 @@ int fake_open(const char *name, int flags, ...) {
         return -1;
 
     int fd = memfd_create("file", 0);
-    if (is_special) {
-        pwrite(fd, "\x11\x11\x11\x11\x11\x11\x11\x11", 8, 0);
-    } else {
+    if (!is_special) {
         snprintf(names[slot], sizeof names[slot], "%s", name);
         dup2(fd, FIRST_FILE_FD + slot);
     }

@@ -4,7 +4,7 @@
  * The compiler reads this file before estoraje.c. fuzz.c has the functions, and
  * uses no name from estoraje.c but main().
  */
-#define _XOPEN_SOURCE     700
+#define _DEFAULT_SOURCE
 #define _FILE_OFFSET_BITS 64
 
 #include <fcntl.h>
@@ -72,6 +72,7 @@ int fake_poll(struct pollfd *fds, nfds_t count, int timeout_ms);
 #define pthread_create(id, how, run, arg) fake_thread(run)
 #define pipe(ends)                        fake_pipe(ends)
 #define getaddrinfo(host, port, how, out) fake_resolve(port, out)
+#define getentropy(to, len)               (memset(to, 0x11, len), 0)
 #define socket(...)                       fake_socket()
 #define listen(fd, backlog)               fake_listen(fd)
 #define getsockname(fd, address, len)     fake_getsockname(address)

@@ -42,6 +42,13 @@ for cc in gcc clang-22 musl-gcc; do
     $cc $FLAGS -Werror -O2 -o build/checked estoraje.c ring.c
 done
 
+# With only POSIX's declarations, any other call is an error. We add the two names
+# of POSIX.1-2024 that the C library does not show yet.
+{ echo '#include <stddef.h>' && echo 'int getentropy(void *, size_t);' &&
+    grep -vx '#define _DEFAULT_SOURCE' estoraje.c; } |
+    gcc $FLAGS -D_XOPEN_SOURCE=700 -DMAP_ANONYMOUS=0 -I. --embed-dir=. -Werror -fsyntax-only -xc -
+gcc $FLAGS -D_XOPEN_SOURCE=700 -Werror -fsyntax-only ring.c
+
 # The manual page must have the same flags as -help, in the same order.
 mandoc -T lint .ops/estoraje.1
 build/checked -help | sed -n 's/^  \(-[a-zA-Z]*\(, -[a-zA-Z]*\)*\).*/\1/p' >build/flags
