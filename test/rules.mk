@@ -116,7 +116,8 @@ test-counterexample: $(SIM)/sim
 
 $(SIM)/sim: $(filter-out %/server.c,$(wildcard test/sim/*.[ch])) | platform
 	@$(ANNOUNCE) && $(COMPILE) $(SIM_CHECKS) -rdynamic -o $@ $(filter %.c,$^) -ldl
-$(SIM)/server.so: $(PROGRAM) test/sim/server.[ch] test/sim/build.sh | platform
+$(SIM)/server.so: $(PROGRAM) test/sim/server.[ch] test/sim/build.sh \
+    test/support/constants.sh | platform
 	@$(ANNOUNCE) && CC='$(CC)' test/sim/build.sh estoraje.c $(@D) -O2 -g $(SIM_CHECKS)
 .PHONY: story stories counterexample sim mutants test-counterexample
 
@@ -150,17 +151,16 @@ fuzz-%: build/fuzzer
 	    && echo "$*: $$(tail -n 1 build/$@.txt)" || { tail -n 80 build/$@.txt; false; }
 
 # Only the server's branches guide the fuzzer. fuzz.h leaves some of its
-# variables unused, so we turn the warnings off for it. The server gets a tiny
-# journal, since each start would otherwise write or read 32 MiB. It also gets no
-# mappings, which are slow under ASan and would hide a use after free.
-SHRINK = s/^\(.define MAPPING_MIN\) .*/\1 RECYCLE_BYTES/; \
-    s/^\(.define JOURNAL_BYTES\) .*/\1 (16 * KIB)/; \
-    s/^\(.define FRAME_BYTES\) .*/\1 ((size_t)128)/; \
-    s/^\(.define COMMIT_MAX\) .*/\1 (4 * KIB)/
+# variables unused, so we turn the warnings off for it. With two partitions, the
+# server starts quickly, and half of all keys belong in the log that we fuzz. It
+# gets a tiny journal, since each start would otherwise write or read 32 MiB. It
+# gets no mappings, which would hide a use after free from ASan.
+SHRINK = PARTITIONS=2 JOURNAL_BYTES=16384 FRAME_BYTES=128 COMMIT_MAX=4096 \
+    MAPPING_MIN=RECYCLE_BYTES
 
 build/fuzzer: test/fuzz/fuzz.c test/fuzz/fuzz.h $(PROGRAM) | platform
 	@CC=clang-22 .ops/need.sh clang-22 sanitizer/asan_interface.h:libclang-rt-22-dev
-	@$(ANNOUNCE) && sed '$(SHRINK)' estoraje.c >$@-server.c
+	@$(ANNOUNCE) && cat ring.h estoraje.c | test/support/constants.sh $(SHRINK) >$@-server.c
 	@$(FUZZ_CC) -I. --embed-dir=. -fsanitize=fuzzer-no-link -w -DIS_SERVER -include test/fuzz/fuzz.h \
 	    -fno-zero-initialized-in-bss -c -o $@-server.o $@-server.c
 	@$(FUZZ_CC) -c -o $@.o $< && $(FUZZ_CC) -fsanitize=fuzzer -o $@ $@.o $@-server.o

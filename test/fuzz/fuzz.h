@@ -21,16 +21,6 @@
 #include <time.h>
 #include <unistd.h>
 
-/* With two partitions, a node starts quickly, and half of all keys belong in
- * the log that we fuzz. ring_place() is declared again for that number. */
-#define ring_place ring_place_unused
-#include "../../ring.h"
-#undef ring_place
-#undef PARTITIONS
-#define PARTITIONS 2
-void ring_place(const char *const names[NODES_MAX],
-                node_set replicas[PARTITIONS]);
-
 int server_main(int argc, char **argv);
 _Noreturn void fake_exit(int code);
 void *fake_keep(void *memory);

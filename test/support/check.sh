@@ -64,10 +64,13 @@ fi
 
 # is_refused CONSTANT VALUE ADVICE: The compiler says what else must hold.
 is_refused() {
-    sed "s/^#define $1 .*/#define $1 $2/" estoraje.c |
+    test/support/constants.sh "$1=$2" <estoraje.c |
         gcc $FLAGS -I. --embed-dir=. -fsyntax-only -xc - 2>&1 | grep -q "assertion failed.*$3" ||
         { echo "estoraje.c does not refuse $2 as $1" && exit 1; }
 }
+if test/support/constants.sh NO_SUCH_NAME=1 <estoraje.c >/dev/null 2>&1; then
+    echo 'constants.sh takes a name that estoraje.c lacks' && exit 1
+fi
 is_refused OPS_MAX 40000 'power of two'
 is_refused KEY_MAX 2048 FIRST_LINE_MAX
 is_refused TYPE_MAX 1023 FIRST_LINE_MAX
