@@ -205,6 +205,16 @@ TEST_CASE(restored_etcd_gets_the_newest_view_back) {
     follow_advice_and_finish();
 }
 
+/* The clock of c stands still, except while c opens its journal. */
+TEST_CASE(slow_start_calls_no_running_peer_down) {
+    cluster_start("abc");
+    node_stop(c);
+    node_fault(c, "stopped-clock", true);
+    node_fault(c, "timed-syncs", true);
+    cluster_add("c");
+    assert_int_equal(node_logged(c, "is down"), 0);
+}
+
 /* After a restore, two histories may reach one epoch with other nodes, or with
  * other sets. The last two views lack a partition, or name a stranger. */
 TEST_CASE(view_of_our_epoch_with_other_contents_is_not_ours) {

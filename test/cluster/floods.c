@@ -195,6 +195,21 @@ static FILE *transfer_stall(const struct node *node, int number, size_t len) {
     return client;
 }
 
+/* Leave a large hole in a node's heap, as a burst of small uploads does. The
+ * last of them stays, so the heap cannot shrink. */
+static void heap_perforate(const struct node *node) {
+    enum { UPLOADS = 2000, LEN = 60000 };
+    FILE *uploads[UPLOADS];
+    struct rlimit usual = file_limit_raise(2 * UPLOADS);
+
+    for (int i = 0; i < UPLOADS; i++)
+        uploads[i] = transfer_stall(node, 2 * i, LEN);
+    http_expect(node, "GET /_health", "", nullptr, 200);
+    for (int i = 0; i < UPLOADS - 1; i++)
+        fclose(uploads[i]);
+    setrlimit(RLIMIT_NOFILE, &usual);
+}
+
 /* A quarter of the first transfers linger. In a heap, the others would leave
  * holes that are too small for the later values. */
 TEST_CASE(transfers_of_growing_sizes_stay_within_the_memory_limit) {
@@ -209,6 +224,7 @@ TEST_CASE(transfers_of_growing_sizes_stay_within_the_memory_limit) {
     for (int i = 1; i < LATE; i += 2)
         put(node, text("/%zu/%d", late_len, i), large_value(0));
 
+    heap_perforate(node);
     for (int i = 0; i < EARLY; i++)
         early[i] = transfer_stall(node, i, early_len);
     for (int i = 0; i < EARLY; i++)

@@ -6,6 +6,7 @@
  */
 #include "../support/harness.h"
 
+#include <sys/socket.h>
 #include <time.h>
 
 #include "../../ring.h"
@@ -585,6 +586,71 @@ TEST_CASE(export_of_middle_sizes_needs_no_turn_for_each_record) {
     last_page_put(node, 100, 300000);
     buffers_fill(node, clients);
     expect_exported(http(node, "GET /_export?prefix=0", "", NULL), 100);
+    for (int i = 0; i < SLOW_CLIENTS; i++)
+        fclose(clients[i]);
+}
+
+/* Send a GET over a socket that takes almost nothing. */
+static FILE *narrow_get(const struct node *node, const char *target) {
+    FILE *client = http_connect(node);
+
+    setsockopt(fileno(client), SOL_SOCKET, SO_RCVBUF, &(int){4096},
+               sizeof(int));
+    http_send(client, text("GET %s", target), "", nullptr, 0);
+    return client;
+}
+
+/* Each slow client asks for a value just as an export sends it. Together, those
+ * values are more than the budget of the exports. Nothing times out. */
+TEST_CASE(slow_clients_get_nothing_from_the_budget_of_the_exports) {
+    struct node *node = node_run_without_timeouts("-sync second");
+    FILE *clients[SLOW_CLIENTS];
+
+    last_page_put(node, 20, 300000);
+    for (int i = 0; i < 3; i++)
+        put(node, text("/shared%d", i), repeated('v', 4000 * KIB));
+    buffers_fill(node, clients);
+    for (int i = 0; i < 3; i++) {
+        FILE *exporter = narrow_get(node, text("/_export?prefix=shared%d", i));
+
+        assert_true(http_has_input(exporter, PATIENCE_MS));
+        narrow_get(node, text("/shared%d", i));
+        expect_buffers_within(node, (SLOW_CLIENTS + 1) * VALUE_MAX);
+        fclose(exporter);
+    }
+    expect_exported(http(node, "GET /_export?prefix=0", "", nullptr), 20);
+    for (int i = 0; i < SLOW_CLIENTS; i++)
+        fclose(clients[i]);
+}
+
+/* No turn ever comes for the clients, and nothing times out. */
+TEST_CASE(export_does_not_wait_with_the_clients_of_the_same_key) {
+    struct node *node = node_run_without_timeouts("-sync second");
+    FILE *clients[SLOW_CLIENTS];
+
+    put(node, "/wanted", repeated('v', MIB));
+    buffers_fill(node, clients);
+    FILE *waiting = http_start(node, "GET /wanted", "", nullptr);
+    assert_false(http_has_input(waiting, 300));
+    expect_exported(http(node, "GET /_export?prefix=wanted", "", nullptr), 1);
+    assert_false(http_has_input(waiting, 0));
+    for (int i = 0; i < SLOW_CLIENTS; i++)
+        fclose(clients[i]);
+}
+
+/* The export stalls in a value that it has fetched alone. */
+TEST_CASE(record_that_an_export_fetches_alone_counts_until_it_is_sent) {
+    struct node *node = node_run_without_timeouts("-sync second");
+    FILE *clients[SLOW_CLIENTS];
+
+    put(node, "/alone", repeated('v', 4000 * KIB));
+    buffers_fill(node, clients);
+    double full_bytes = node_metric(node, "buffer_bytes");
+    FILE *exporter = narrow_get(node, "/_export?prefix=alone");
+    assert_true(http_has_input(exporter, PATIENCE_MS));
+    assert_true(node_metric(node, "buffer_bytes") > full_bytes + 4000 * KIB);
+    fclose(exporter);
+    WAIT_UNTIL(node_metric(node, "buffer_bytes") < full_bytes + KIB);
     for (int i = 0; i < SLOW_CLIENTS; i++)
         fclose(clients[i]);
 }

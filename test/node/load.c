@@ -8,7 +8,6 @@
  */
 #include "../support/harness.h"
 
-#include <sys/resource.h>
 #include <sys/socket.h>
 
 #define VALUE_MAX (16 * MIB)
@@ -413,6 +412,103 @@ TEST_CASE(waiting_upload_gets_503_if_its_client_goes_or_the_node_stops) {
     expect_read(node, "/refused", NULL);
 }
 
+/* Let four of the largest values wait for a disk that hangs. Any further large
+ * write then has to wait for its turn. */
+static void write_budget_fill(const struct node *node) {
+    double keys = node_metric(node, "keys");
+
+    node_fault(node, "hanging-sync", true);
+    for (int i = 0; i < 4; i++)
+        http_start(node, text("PUT /filler%d", i), "",
+                   repeated('v', VALUE_MAX));
+    WAIT_UNTIL(node_metric(node, "keys") == keys + 4);
+}
+
+/* Send a request, and return once the node has read all of it. */
+static void upload_deliver(const struct node *node, FILE *client,
+                           const char *line, const char *body) {
+    size_t read_bytes = node_statistic(node, "io", "rchar:");
+
+    assert_true(http_send(client, line, "", body, strlen(body)));
+    WAIT_UNTIL(node_statistic(node, "io", "rchar:") >
+               read_bytes + strlen(body));
+    http_expect(node, "GET /_health", "", nullptr, 200);
+}
+
+/* Return an export with one large value under a key, and delete that key. */
+static char *export_of(const struct node *node, const char *key, size_t len) {
+    put(node, key, repeated('v', len));
+    char *file =
+        http(node, text("GET /_export?prefix=%s", key + 1), "", nullptr).body;
+    put(node, key, nullptr);
+    return file;
+}
+
+/* The clients connect in one order, and upload in the opposite one. Only four
+ * get a turn at a time, and a version tells when. One of them is an import. */
+TEST_CASE(uploads_and_imports_get_their_turns_by_age) {
+    enum { CLIENTS = 12, IMPORTER = 5, TIME_DIGITS = 16 };
+    struct node *node = node_run_without_timeouts("");
+    char *file = export_of(node, text("/%d", IMPORTER), VALUE_MAX);
+    char *value = repeated('v', VALUE_MAX);
+    FILE *clients[CLIENTS];
+
+    for (int i = CLIENTS - 1; i >= 0; i--)
+        clients[i] = http_connect(node);
+    write_budget_fill(node);
+    for (int i = 0; i < CLIENTS; i++) {
+        if (i == IMPORTER)
+            upload_deliver(node, clients[i], "PUT /_import", file);
+        else
+            upload_deliver(node, clients[i], text("PUT /%d", i), value);
+    }
+    node_fault(node, "hanging-sync", false);
+
+    const char *earlier = "";
+    for (int i = 0; i < CLIENTS; i++) {
+        assert_int_equal(http_finish(clients[i]).status, 200);
+        struct response head =
+            http_expect(node, text("HEAD /%d", i), "", nullptr, 200);
+        const char *version = response_header(head, "ETag") + strlen("\"");
+
+        EXPECT(strncmp(earlier, version, TIME_DIGITS) <= 0,
+               "client %d has overtaken another", i);
+        earlier = version;
+    }
+}
+
+/* The clock jumps, so the writes that fill the budget fail only afterwards. */
+TEST_CASE(import_gets_504_once_it_has_waited_for_a_turn_for_a_minute) {
+    struct node *node = node_run_without_timeouts("");
+    char *file = export_of(node, "/key", MIB);
+    FILE *importer = http_connect(node);
+
+    write_budget_fill(node);
+    upload_deliver(node, importer, "PUT /_import", file);
+    MUST("printf %%61s >>time-passed");
+    struct response response = http_finish(importer);
+    assert_int_equal(response.status, 504);
+    assert_string_equal(response.body,
+                        "imported 0 keys, and stopped: " NO_BUFFERS);
+}
+
+/* The first four values take the node 64 MiB ahead of its disk. */
+TEST_CASE(
+    sync_second_makes_writes_but_no_reads_wait_for_a_disk_that_is_behind) {
+    struct node *node = node_run_without_timeouts("-sync second");
+
+    node_fault(node, "hanging-sync", true);
+    for (int i = 0; i < 4; i++)
+        assert_int_equal(upload(node, text("PUT /%d", i), VALUE_MAX), 200);
+    FILE *writer = http_start(node, "PUT /key", "", "1");
+    assert_false(http_has_input(writer, 500));
+    expect_noise(http(node, "GET /3", "", nullptr), VALUE_MAX);
+    expect_read(node, "/key", "1");
+
+    node_fault(node, "hanging-sync", false);
+    assert_int_equal(http_finish(writer).status, 200);
+}
+
 /* The slow uploads take all the memory for uploads. More clients give up behind
  * them than the node has descriptors. */
 TEST_CASE(uploads_that_are_abandoned_while_they_wait_are_dropped) {
@@ -546,18 +642,6 @@ TEST_CASE(too_many_clients_do_no_harm) {
     for (size_t i = 0; i < COUNT(clients); i++)
         fclose(clients[i]);
     WAIT_UNTIL(http_status(node, "GET /0", NULL) == 200);
-}
-
-/* Let this program open so many files, or skip the test. Return the limit that
- * the program has had before. */
-static struct rlimit file_limit_raise(rlim_t count) {
-    struct rlimit usual;
-
-    getrlimit(RLIMIT_NOFILE, &usual);
-    struct rlimit raised = {.rlim_cur = count, .rlim_max = usual.rlim_max};
-    if (setrlimit(RLIMIT_NOFILE, &raised) < 0)
-        test_skip(text("this user may not open %d files", (int)count));
-    return usual;
 }
 
 /* Watch a node for a moment, and return whether it has hardly run. */

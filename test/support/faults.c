@@ -22,6 +22,7 @@
  *                      of the file that is synced; see node_cut_power()
  *     slow-read        the monotonic clock gains a second for each MiB that is
  *                      read, even if it is stopped
+ *     timed-syncs      it likewise gains a second for each sync of the journal
  *     short-read       a read returns at most ten bytes
  *     hidden-damage    a file's byte at 5 MiB changes when it leaves the cache
  *     no-space         a write fails with ENOSPC, although the disk has space
@@ -280,10 +281,22 @@ static int sync_note(int fd) {
     return result;
 }
 
+/* How often the journal has been synced while timed-syncs was on. */
+static _Atomic time_t timed_syncs;
+
+static bool is_journal(int fd) {
+    char path[PATH_MAX];
+
+    descriptor_path(fd, path);
+    return fnmatch("*/estoraje.journal", path, 0) == 0;
+}
+
 /* Sync a file or a directory. `call` names what the node has asked for. */
 static int descriptor_sync(int fd, const char *call) {
     kill_if_due();
     trace_sync(fd, call);
+    if (is_on("timed-syncs") && is_journal(fd))
+        timed_syncs++;
     if (is_huge_file(fd, "/compacting"))
         hang_if("hanging-copy");
 
@@ -427,7 +440,7 @@ int clock_gettime(clockid_t id, struct timespec *now) {
     if (id == CLOCK_MONOTONIC && is_on("backward-clock"))
         now->tv_sec--;
     if (id == CLOCK_MONOTONIC)
-        now->tv_sec += (time_t)(slowly_read_bytes >> 20);
+        now->tv_sec += (time_t)(slowly_read_bytes >> 20) + timed_syncs;
     return 0;
 }
 

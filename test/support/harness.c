@@ -198,6 +198,16 @@ int port_listen(int port) {
     return fd;
 }
 
+struct rlimit file_limit_raise(rlim_t count) {
+    struct rlimit usual;
+
+    getrlimit(RLIMIT_NOFILE, &usual);
+    struct rlimit raised = {.rlim_cur = count, .rlim_max = usual.rlim_max};
+    if (setrlimit(RLIMIT_NOFILE, &raised) < 0)
+        test_skip(text("this user may not open %d files", (int)count));
+    return usual;
+}
+
 /* ---- Processes */
 
 pid_t process_spawn(const char *command) {

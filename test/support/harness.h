@@ -35,6 +35,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/resource.h>
 #include <unistd.h>
 
 #include <cmocka.h>
@@ -142,6 +143,10 @@ int port_reserve(void);
 
 /* Return a listening socket. accept() and reads give up after PATIENCE_MS. */
 int port_listen(int port);
+
+/* Let this program open so many files, or skip the test. Return the limit that
+ * the program has had before. */
+struct rlimit file_limit_raise(rlim_t count);
 
 /* ---- Processes. An exit code is 128 + N if signal N ended the process. */
 
