@@ -779,10 +779,26 @@ TEST_CASE(logs_that_are_put_back_after_a_crash_are_refused_before_a_replay) {
     keys_expect(node, 100, "copied");
 }
 
+/* No checkpoint has come. The large record is in no commit, so the replay would
+ * leave a gap in its log, after undoing the restore of all others. */
+TEST_CASE(logs_that_are_put_back_before_a_gap_are_refused_before_a_replay) {
+    struct node *node = node_with_journal();
+
+    keys_put(node, 100, "copied");
+    MUST("mkdir copy && cp a/*.data copy");
+    put(node, "/large", repeated('v', 40000));
+    keys_put(node, 100, "later");
+    node_kill(node);
+    MUST("cp copy/* a");
+    expect_refused_start(node, "put them into a new directory");
+}
+
 TEST_CASE(short_logs_that_the_replay_mends_need_no_salvage) {
     struct node *node = node_with_earlier_logs();
 
-    loss_accept(node);
+    MUST("touch a/accept-loss");
+    node_start(node);
+    assert_true(node_logged(node, "is filled up from the journal") > 0);
     keys_expect(node, 100, "later");
     assert_true(node_metric(node, "corrupt_logs") == 0);
 }
