@@ -57,8 +57,11 @@ static void *direct(void *unused) {
 
     choose_settings(is_calm);
     operator_start_cluster((int)PICK(is_calm ? 3 : 2, 3, 3, 3, 3, 4, 4, 5));
-    if (is_calm || !one_in(8))
+    if (is_calm || !one_in(8)) {
         operator_settle();
+        if (!is_calm && one_in(3))
+            faults_open();
+    }
     if (is_calm)
         settings.victim = random_running_machine()->name;
     settings.faults_until = now + PICK(5, 12, 25) * SECOND;
