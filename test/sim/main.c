@@ -59,7 +59,7 @@ static void *direct(void *unused) {
     operator_start_cluster((int)PICK(is_calm ? 3 : 2, 3, 3, 3, 3, 4, 4, 5));
     if (is_calm || !one_in(8)) {
         operator_settle();
-        if (!is_calm && one_in(3))
+        if (!is_calm && one_in(2))
             faults_open();
     }
     if (is_calm)
@@ -91,6 +91,8 @@ static void *direct(void *unused) {
         if (random_below(100) < restart_percent)
             process_kill(m, false);
     operator_settle();
+    if (one_in(10))
+        faults_damage_idle_log();
     operator_check_scrubbing();
     operator_check_records();
     _exit(0);
