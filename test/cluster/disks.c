@@ -104,7 +104,7 @@ TEST_CASE(short_reads_are_not_taken_for_corruption) {
 
     /* Scrubbing verifies a small log before it reloads the next one. */
     node_fault(c, "traced-reads", true);
-    WITHIN_MINUTES(2, occurrences(file_read("c.trace", NULL), "d") >= 2);
+    WITHIN_MINUTES(2, occurrences(file_read("c.trace", nullptr), "d") >= 2);
     node_fault(c, "traced-reads", false);
 
     /* A start reads the id, the view, the generation, and all of each log. */
@@ -126,12 +126,12 @@ static char *trace_of_burst(const struct node *node) {
     for (size_t i = 0; i < COUNT(readers); i++) {
         char *line = text("GET /old/%05ld", random() % old_keys.count);
 
-        readers[i] = http_start(node, line, "", NULL);
+        readers[i] = http_start(node, line, "", nullptr);
     }
     kill(node->pid, SIGCONT);
     for (size_t i = 0; i < COUNT(readers); i++)
         assert_int_equal(http_finish(readers[i]).status, 200);
-    return file_read(trace, NULL);
+    return file_read(trace, nullptr);
 }
 
 /* A burst may be split between iterations, so we allow several attempts. */
@@ -139,13 +139,13 @@ TEST_CASE(reads_of_many_clients_and_of_a_restart_overlap) {
     cluster_start("ab");
     batch_put(a, old_keys);
     node_fault(a, "traced-reads", true);
-    WAIT_UNTIL(strstr(trace_of_burst(a), "aaaaaaaarrrrrrrr") != NULL);
+    WAIT_UNTIL(strstr(trace_of_burst(a), "aaaaaaaarrrrrrrr") != nullptr);
 
     put(a, "/large", repeated('v', 8 * MIB));
     node_kill(a);
     file_write("a.trace", "", 0);
     node_start(a);
-    assert_true(occurrences(file_read("a.trace", NULL), "a") > 0);
+    assert_true(occurrences(file_read("a.trace", nullptr), "a") > 0);
 }
 
 /* ---- Lost logs */
@@ -239,7 +239,7 @@ TEST_CASE(accept_loss_does_nothing_while_a_majority_is_intact) {
     cluster_spawn("bc");
     WAIT_UNTIL(access("c/accept-loss", F_OK) != 0);
     await_unreachable(c, 1);
-    http_expect(b, "GET /key", "", NULL, 503);
+    http_expect(b, "GET /key", "", nullptr, 503);
 }
 
 /* Empty the directories of some nodes, and wait until b asks for help. */
@@ -262,13 +262,13 @@ TEST_CASE(lost_majority_needs_accept_loss_each_time) {
     /* Node a coordinates all writes of the load, so it has them all. */
     load_start("a", OUTAGE);
     lose_directories("bc");
-    FILE *reader = http_start(b, "GET /absent", "", NULL);
+    FILE *reader = http_start(b, "GET /absent", "", nullptr);
     http_expect(a, "PUT /absent", "", "refused", 503);
     assert_int_equal(http_finish(reader).status, 503);
     MUST("touch b/accept-loss");
     cluster_settle();
     batch_expect(c, old_keys);
-    expect_read(c, "/absent", NULL);
+    expect_read(c, "/absent", nullptr);
     load_finish();
 
     /* The old file does not cover this loss. One new file is enough, and it

@@ -22,7 +22,7 @@ TEST_CASE(nodes_fail_and_restart_while_etcd_is_slow_or_down) {
     cluster_start("abc");
     load_start("ab", SEAMLESS);
     kill(etcd.pid, SIGSTOP);
-    FILE *removal = http_start(a, "DELETE /_nodes/delete/c", "", NULL);
+    FILE *removal = http_start(a, "DELETE /_nodes/delete/c", "", nullptr);
     await_etcd(a, false);
     WAIT_UNTIL(node_logged(a, text("%d: it is silent", etcd.port)) > 0);
     node_restart(c);
@@ -62,13 +62,13 @@ TEST_CASE(node_that_has_lost_a_log_waits_for_etcd) {
     MUST("rm $(grep -l precious c/*.data)");
     cluster_spawn("bc");
     await_etcd(c, false);
-    http_expect(c, "GET /_ready", "", NULL, 503);
+    http_expect(c, "GET /_ready", "", nullptr, 503);
     node_stop(c);
 
     node_kill(a);
     node_spawn(c);
     await_etcd(c, false);
-    http_expect(b, "GET /key", "", NULL, 503);
+    http_expect(b, "GET /key", "", nullptr, 503);
 
     node_start(a);
     WAIT_UNTIL(is_ready(b));
@@ -146,7 +146,7 @@ static void follow_advice_and_finish(void) {
     assert_int_equal(shell("\"$ESTORAJE\" -dataPath a 2>intruder.log"), 1);
     MUST("grep -q 'another process is using' intruder.log");
 
-    char *advice = strstr(file_read("a.log", NULL), ADVICE);
+    char *advice = strstr(file_read("a.log", nullptr), ADVICE);
     etcdctl(strtok(advice + strlen("etcdctl"), "\n"));
     await_etcd(a, true);
 
@@ -168,20 +168,20 @@ TEST_CASE(emptied_etcd_gets_its_view_back) {
     load_stop();
 
     load_start("abc", MOVING);
-    WAIT_UNTIL(strstr(etcd_view(), "no view") != NULL);
+    WAIT_UNTIL(strstr(etcd_view(), "no view") != nullptr);
     follow_advice_and_finish();
 }
 
 static long etcd_log_length(void) {
     char *line = etcdctl("endpoint status -w fields | grep '^.RaftIndex'");
 
-    return strtol(strchr(line, ':') + 1, NULL, 10);
+    return strtol(strchr(line, ':') + 1, nullptr, 10);
 }
 
 TEST_CASE(members_rarely_add_to_the_log_of_an_etcd_without_their_view) {
     cluster_start("ab");
     etcdctl("del estoraje/view");
-    WAIT_UNTIL(strstr(etcd_view(), "no view") != NULL);
+    WAIT_UNTIL(strstr(etcd_view(), "no view") != nullptr);
     await_etcd(b, false);
 
     int64_t began_at = now_ms();
@@ -419,7 +419,7 @@ TEST_CASE(key_in_the_url_names_the_cluster) {
     node_spawn(c);
     node_start(d);
 
-    expect_read(d, "/key", NULL);
+    expect_read(d, "/key", nullptr);
     put(d, "/key", "second");
     assert_string_equal(etcdctl("get '' --prefix --keys-only"),
                         "estoraje/view\n\nsecond/view\n\n");
@@ -443,7 +443,7 @@ static void impostor_send(int listener, const char *answer, size_t len) {
     char request[4096];
     int fd;
 
-    WAIT_UNTIL((fd = accept(listener, NULL, NULL)) >= 0);
+    WAIT_UNTIL((fd = accept(listener, nullptr, nullptr)) >= 0);
     send(fd, answer, len, 0);
     shutdown(fd, SHUT_WR);
     while (read(fd, request, sizeof request) > 0)
@@ -492,7 +492,7 @@ static char *expect_complaint(const struct node *node) {
     WAIT_UNTIL(node_logged(node, "cannot use etcd") > 0);
     char *line = output("grep -m 1 'cannot use etcd' %s.log", node->name);
 
-    EXPECT(strstr(line, "silent") == NULL, "the log says: %s", line);
+    EXPECT(strstr(line, "silent") == nullptr, "the log says: %s", line);
     return line;
 }
 
@@ -588,8 +588,8 @@ TEST_CASE(founder_keeps_its_id_while_its_proposal_is_in_doubt) {
         impostor_answer(listener, no_view);
         impostor_answer(listener, "");
         node_kill(node);
-        ids[i] = file_read("a/id", NULL);
+        ids[i] = file_read("a/id", nullptr);
     }
-    assert_true(strtoull(ids[0], NULL, 16) != 0);
+    assert_true(strtoull(ids[0], nullptr, 16) != 0);
     assert_string_equal(ids[1], ids[0]);
 }

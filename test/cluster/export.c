@@ -5,7 +5,7 @@
  */
 #include "../support/cluster.h"
 
-#define VALUE_MAX (16 * MIB)
+constexpr size_t VALUE_MAX = 16 * MIB;
 #define LAST_LINE "end of the export"
 
 /* Let curl save an export as the file "backup". */
@@ -73,7 +73,7 @@ TEST_CASE(keys_go_from_four_nodes_to_one_and_through_a_pipe_to_three) {
 
     for (size_t i = 0; i < COUNT(samples); i++) {
         struct response got =
-            http_expect(f, text("GET %s", samples[i].key), "", NULL, 200);
+            http_expect(f, text("GET %s", samples[i].key), "", nullptr, 200);
 
         assert_string_equal(response_header(got, "Content-Type"),
                             samples[i].type);
@@ -94,7 +94,7 @@ TEST_CASE(keys_go_from_four_nodes_to_one_and_through_a_pipe_to_three) {
 static const struct batch stored = {"/stored/", 64, 250000};
 
 static FILE *export_start(const struct node *node) {
-    return http_start(node, "GET /_export", "", NULL);
+    return http_start(node, "GET /_export", "", nullptr);
 }
 
 /* Expect an export to have exactly the keys and values of a batch. An empty
@@ -144,7 +144,7 @@ TEST_CASE(failed_delete_hides_no_key_from_an_export) {
     WAIT_UNTIL(node_stores(b, "precious") && node_stores(c, "precious"));
     node_fault(b, "no-space", true);
     node_fault(c, "no-space", true);
-    http_expect(a, "DELETE /key", "", NULL, 504);
+    http_expect(a, "DELETE /key", "", nullptr, 504);
 
     FILE *exporter = export_start(a);
     http_has_input(exporter, MOMENT_MS);
@@ -174,7 +174,7 @@ TEST_CASE(without_a_quorum_exports_break_off_and_imports_get_504) {
     assert_null(strstr(broken.body, LAST_LINE));
     MUST("grep -q 'broken off: .*b is unreachable' a.log");
 
-    http_expect(a, "GET /_export", "", NULL, 503);
+    http_expect(a, "GET /_export", "", nullptr, 503);
     char *refusal = import_saved(a);
     assert_non_null(strstr(refusal, "imported 0 keys"));
     assert_non_null(strstr(refusal, "b is unreachable"));
@@ -205,7 +205,7 @@ TEST_CASE(export_ends_although_a_finished_partition_has_no_quorum) {
     cluster_start("abcd");
     char *last = json_get(a, text("/_nodes%s", key_in_log(PARTITIONS - 1, 0)));
     for (const char *name = "abcd"; *name != '\0'; name++) {
-        if (strstr(last, text("\"name\":\"%c\"", *name)) != NULL)
+        if (strstr(last, text("\"name\":\"%c\"", *name)) != nullptr)
             replicas[strlen(replicas)] = *name;
         else
             outsider = *name;
@@ -216,7 +216,7 @@ TEST_CASE(export_ends_although_a_finished_partition_has_no_quorum) {
 
     FILE *exporter =
         http_start(node_named(replicas[1]),
-                   text("GET /_export?prefix=%s", prefix), "", NULL);
+                   text("GET /_export?prefix=%s", prefix), "", nullptr);
     assert_true(http_has_input(exporter, PATIENCE_MS));
     cluster_kill(victims);
     pass_time(10);

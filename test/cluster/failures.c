@@ -35,7 +35,7 @@ TEST_CASE(killed_node_goes_unnoticed_and_catches_up) {
 
     /* The node serves at once, although its own logs are behind. */
     node_start(c);
-    expect_read(c, "/deleted/00000", NULL);
+    expect_read(c, "/deleted/00000", nullptr);
     batch_expect(c, missed);
 
     batch_await(c, unread);
@@ -55,7 +55,7 @@ TEST_CASE(refill_passes_slow_uploads_and_sends_most_values_once) {
     batch_await(b, large);
     for (int i = 0; i < 80; i++)
         http_start(i % 2 ? a : b, "PUT /slow", "Content-Length: 16777216\r\n",
-                   NULL);
+                   nullptr);
     node_kill(c);
     size_t bytes = cluster_io("ab", "wchar:");
     MUST("rm c/*.data");
@@ -80,7 +80,7 @@ TEST_CASE(frozen_or_starved_node_goes_unnoticed) {
     batch_expect_listed(b, large);
     await_down(c, "it is silent");
     put(a, key, "new");
-    assert_true(http_send(reader, text("GET %s", key), "", NULL, 0));
+    assert_true(http_send(reader, text("GET %s", key), "", nullptr, 0));
     kill(c->pid, SIGCONT);
     assert_string_equal(http_finish(reader).body, "new");
     cluster_settle();
@@ -147,18 +147,18 @@ TEST_CASE(partition_without_two_replicas_waits_for_one_of_them) {
     await_unreachable(a, 2);
 
     FILE *requests[] = {
-        http_start(a, text("GET %s", stranded), "", NULL),
-        http_start(a, text("GET %s", absent), "", NULL),
+        http_start(a, text("GET %s", stranded), "", nullptr),
+        http_start(a, text("GET %s", absent), "", nullptr),
         http_start(a, text("PUT %s", stranded), "", "refused"),
-        http_start(a, text("DELETE %s", stranded), "", NULL),
+        http_start(a, text("DELETE %s", stranded), "", nullptr),
     };
-    FILE *listing = http_start(a, "GET /?list", "", NULL);
+    FILE *listing = http_start(a, "GET /?list", "", nullptr);
     put(a, unharmed, "value");
     expect_read(b, unharmed, "value");
     WAIT_UNTIL(!is_ready(a));
     pass_time(2);
-    FILE *late_reader = http_start(a, text("GET %s", stranded), "", NULL);
-    FILE *late_listing = http_start(a, "GET /?list", "", NULL);
+    FILE *late_reader = http_start(a, text("GET %s", stranded), "", nullptr);
+    FILE *late_listing = http_start(a, "GET /?list", "", nullptr);
     for (size_t i = 0; i < COUNT(requests); i++)
         assert_int_equal(http_finish(requests[i]).status, 503);
 
@@ -189,7 +189,7 @@ TEST_CASE(write_counts_only_when_it_is_on_two_disks) {
     node_fault(c, "hanging-sync", true);
     FILE *writer = http_start(a, "PUT /key", "", "precious");
     WAIT_UNTIL(node_stores(b, "precious") && node_stores(c, "precious"));
-    FILE *reader = http_start(b, "GET /key", "", NULL);
+    FILE *reader = http_start(b, "GET /key", "", nullptr);
     assert_false(http_has_input(reader, MOMENT_MS));
     assert_false(http_has_input(writer, 0));
 
@@ -207,8 +207,8 @@ TEST_CASE(write_counts_only_when_it_is_on_two_disks) {
 
 /* ---- Listings, against a sorted model */
 
-#define KEY_MAX 1024
-#define ABSENT  (-1)
+constexpr int KEY_MAX = 1024;
+constexpr int ABSENT = -1;
 
 static struct sample {
     char *key; /* In its stored form. */
@@ -231,7 +231,7 @@ static char *random_key(long len) {
 
 /* Return a key as a query and a listing have it. */
 static const char *encoded(const char *key) {
-    for (const char *plus; (plus = strchr(key, '+')) != NULL;)
+    for (const char *plus; (plus = strchr(key, '+')) != nullptr;)
         key = text("%.*s%%2B%s", (int)(plus - key), key, plus + 1);
     return key;
 }
@@ -248,17 +248,17 @@ static void model_change(void) {
             continue;
         s->size = random() % 4 == 0 ? ABSENT : (int)(random() % 100);
         put(a, text("/%s", s->key),
-            s->size == ABSENT ? NULL : repeated('v', (size_t)s->size));
+            s->size == ABSENT ? nullptr : repeated('v', (size_t)s->size));
     }
 }
 
-/* Compare one listing with the model. Return its last key, or NULL if it has
+/* Compare one listing with the model. Return its last key, or null if it has
  * fewer lines than its limit. */
 static char *expect_listing(const struct node *node, const char *prefix,
                             char *after, long limit) {
     char *request = text("GET /?list&sizes&prefix=%s&after=%s&limit=%ld",
                          encoded(prefix), encoded(after), limit);
-    char *rest = http_expect(node, request, "", NULL, 200).body;
+    char *rest = http_expect(node, request, "", nullptr, 200).body;
 
     for (struct sample *s = model; s < model + COUNT(model) && limit > 0; s++) {
         bool has_prefix = strncmp(s->key, prefix, strlen(prefix)) == 0;
@@ -271,7 +271,7 @@ static char *expect_listing(const struct node *node, const char *prefix,
         limit--;
     }
     assert_string_equal(rest, "");
-    return limit == 0 ? after : NULL;
+    return limit == 0 ? after : nullptr;
 }
 
 /* Through each named node, page through all keys, and list random parts. */
@@ -279,7 +279,7 @@ static void expect_model(const char *names) {
     for (; *names != '\0'; names++) {
         struct node *node = node_named(*names);
 
-        for (char *after = ""; after != NULL;)
+        for (char *after = ""; after != nullptr;)
             after = expect_listing(node, "", after, 1 + random() % 100);
         for (int i = 0; i < 30; i++)
             expect_listing(node, random_key(random() % 3),

@@ -12,7 +12,7 @@
 
 #include <sys/socket.h>
 
-#define RECOVERY_MS 5000
+constexpr int RECOVERY_MS = 5000;
 
 /* Expect `count` statuses of 200, 503 or 504, and return how many are 200. */
 static int flood_judge(const char *statuses, int count) {
@@ -40,7 +40,7 @@ static int flood_with_reads(char **keys, int count) {
     for (int i = 1; i < count; i++)
         list = text("%s,%s", list, keys[i] + strlen("/"));
     char *line = text("GET /{%s}?", list);
-    return flood_judge(http_many(a, line, options, NULL, 1), count);
+    return flood_judge(http_many(a, line, options, nullptr, 1), count);
 }
 
 /* Start four nodes and a load. Give `keys` so many keys with this value, which
@@ -138,7 +138,7 @@ TEST_CASE(slow_readers_get_their_values_beside_a_flood_of_uploads) {
 
     double keys_max = node_metric(node, "keys") + (double)UPLOADS_MAX;
     for (int i = 0; i < READERS; i++)
-        readers[i] = http_start(node, text("GET /large%d", i), "", NULL);
+        readers[i] = http_start(node, text("GET /large%d", i), "", nullptr);
     for (int i = 0; i < READERS; i++) {
         while (!http_has_input(readers[i], 100))
             EXPECT(node_metric(node, "keys") < keys_max, "reader %d waits", i);
@@ -185,12 +185,12 @@ static FILE *transfer_stall(const struct node *node, int number, size_t len) {
 
         setsockopt(fileno(client), SOL_SOCKET, SO_RCVBUF, &(int){4096},
                    sizeof(int));
-        http_send(client, text("GET %s", key), "", NULL, 0);
+        http_send(client, text("GET %s", key), "", nullptr, 0);
         assert_true(http_has_input(client, PATIENCE_MS));
         return client;
     }
     FILE *client = http_start(node, text("PUT %s", key),
-                              text("Content-Length: %zu\r\n", len), NULL);
+                              text("Content-Length: %zu\r\n", len), nullptr);
     assert_true(http_write(client, large_value(0), len - 1));
     return client;
 }
@@ -308,7 +308,7 @@ TEST_CASE(value_that_keeps_growing_is_served) {
     size_t len = 0;
     for (int i = 0; i < READS; i++) {
         struct response read =
-            http_expect(node_named("abc"[i % 3]), "GET /key", "", NULL, 200);
+            http_expect(node_named("abc"[i % 3]), "GET /key", "", nullptr, 200);
 
         assert_int_equal(strspn(read.body, "v"), read.len);
         len = read.len;
@@ -325,7 +325,7 @@ TEST_CASE(node_that_runs_out_of_memory_says_so) {
     node->prefix = "sh -c 'ulimit -v 200000 && exec \"$@\"' sh";
     node_start(node);
     for (int i = 0; i < 20; i++)
-        http_start(node, "PUT /key", "Content-Length: 16777216\r\n", NULL);
+        http_start(node, "PUT /key", "Content-Length: 16777216\r\n", nullptr);
     expect_exit(node, 1, "out of memory");
 }
 

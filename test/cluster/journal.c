@@ -129,12 +129,12 @@ TEST_CASE(member_that_cannot_set_all_logs_aside_changes_none) {
 TEST_CASE(member_needs_no_journal_after_a_clean_stop) {
     cluster_start("abc");
     batch_put(a, keys);
-    char *view = file_read("a/view", NULL);
+    char *view = file_read("a/view", nullptr);
     node_stop(c);
     MUST("test ! -e c/estoraje.journal");
     cluster_add("c");
     assert_true(node_metric(c, "corrupt_logs") == 0);
-    assert_string_equal(file_read("c/view", NULL), view);
+    assert_string_equal(file_read("c/view", nullptr), view);
 }
 
 /* Each member is copied, stopped and copied again, just after some writes. */

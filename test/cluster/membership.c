@@ -11,13 +11,13 @@ TEST_CASE(founder_serves_no_key_until_there_are_two_nodes) {
     cluster_create();
     node_spawn(a);
     WAIT_UNTIL(knows(a, a));
-    FILE *reader = http_start(a, "GET /key", "", NULL);
+    FILE *reader = http_start(a, "GET /key", "", nullptr);
     http_expect(a, "PUT /key", "", "refused", 503);
     assert_int_equal(http_finish(reader).status, 503);
-    http_expect(a, "GET /_ready", "", NULL, 503);
+    http_expect(a, "GET /_ready", "", nullptr, 503);
 
     cluster_add("b");
-    expect_read(b, "/key", NULL);
+    expect_read(b, "/key", nullptr);
     put(a, "/key", "stored");
     assert_true(node_stores(a, "stored") && node_stores(b, "stored"));
     assert_int_equal(remove_node(a, "b"), 409);
@@ -54,7 +54,7 @@ TEST_CASE(directory_with_data_founds_a_cluster_but_joins_none) {
     node_spawn(a);
     expect_exit(a, 1, "-etcd");
     batch_expect(c, old_keys);
-    expect_read(c, "/foreign", NULL);
+    expect_read(c, "/foreign", nullptr);
 }
 
 TEST_CASE(damaged_id_or_view_and_a_wrong_name_are_refused) {
@@ -131,7 +131,7 @@ TEST_CASE(machines_from_one_image_become_different_members) {
 
 /* Fail the test unless jq finds that the filter holds for the response. */
 static void expect_json(const char *path, const char *filter) {
-    char *json = http_expect(a, text("GET %s", path), "", NULL, 200).body;
+    char *json = http_expect(a, text("GET %s", path), "", nullptr, 200).body;
 
     file_write("json", json, strlen(json));
     EXPECT(shell("jq -e '%s' json >jq.log 2>&1", filter) == 0, "%s is %s", path,
@@ -153,7 +153,7 @@ TEST_CASE(status_describes_the_cluster) {
                      " and (.partitions | map(unique | length))"
                      "     == [range(%d) | %d]",
                      entry, PARTITIONS, REPLICAS));
-    char *plain = http(a, "GET /_nodes_discovery_plain", "", NULL).body;
+    char *plain = http(a, "GET /_nodes_discovery_plain", "", nullptr).body;
     assert_int_equal(occurrences(plain, "\n"), 4);
     assert_int_equal(occurrences(plain, text("127.0.0.1:%d\n", d->port)), 1);
 
@@ -177,15 +177,16 @@ TEST_CASE(node_serves_keys_of_which_it_is_no_replica) {
         http_expect(d, text("POST %s", key),
                     text("Content-Type: a/b\r\nTTL: %d\r\n", TTL), "one", 200);
     char *etag = response_header(written, "ETag");
-    struct response head = http_expect(d, text("HEAD %s", key), "", NULL, 200);
+    struct response head =
+        http_expect(d, text("HEAD %s", key), "", nullptr, 200);
     assert_string_equal(response_header(head, "ETag"), etag);
     assert_string_equal(response_header(head, "Content-Type"), "a/b");
     assert_string_equal(response_header(head, "Content-Length"), "3");
-    http_expect(d, get, text("If-None-Match: %s\r\n", etag), NULL, 304);
+    http_expect(d, get, text("If-None-Match: %s\r\n", etag), nullptr, 304);
     pass_time(TTL / 2);
     expect_read(d, key, "one");
     pass_time(TTL / 2 + 1);
-    expect_read(d, key, NULL);
+    expect_read(d, key, nullptr);
 
     /* A very busy machine may need over five seconds for three copies. */
     char *value = repeated('v', 16 * MIB);
@@ -193,8 +194,8 @@ TEST_CASE(node_serves_keys_of_which_it_is_no_replica) {
     expect_read(d, key, value);
     put(d, key, "");
     expect_read(d, key, "");
-    put(d, key, NULL);
-    expect_read(d, key, NULL);
+    put(d, key, nullptr);
+    expect_read(d, key, nullptr);
 }
 
 /* Node a allows few descriptors. When b and c restart, they need new links to
@@ -211,7 +212,7 @@ TEST_CASE(idle_clients_do_not_keep_other_nodes_out) {
     for (size_t i = 0; i < COUNT(idlers); i++) {
         idlers[i] = http_connect(a);
         if (i % 2 == 0)
-            http_send(idlers[i], "GET /_health", "", NULL, 0);
+            http_send(idlers[i], "GET /_health", "", nullptr, 0);
     }
 
     node_start(b);
@@ -352,7 +353,7 @@ TEST_CASE(errors_lead_out_of_the_removal_of_two_dead_nodes) {
     WAIT_UNTIL(node_logged(a, "is down") >= 2);
     assert_int_equal(remove_node(a, "d"), 200);
     assert_int_equal(remove_node(a, "e"), 200);
-    char *error = http_expect(a, text("GET %s", key), "", NULL, 503).body;
+    char *error = http_expect(a, text("GET %s", key), "", nullptr, 503).body;
     assert_non_null(strstr(error, "d is unreachable"));
     assert_non_null(strstr(error, "e is unreachable"));
     assert_non_null(strstr(error, "-replace"));
@@ -377,7 +378,7 @@ TEST_CASE(unreachable_joiners_are_visible_and_leave_the_others_ready) {
     cluster_spawn("de");
     WAIT_UNTIL(node_metric(a, "unavailable_partitions") > 0);
     WAIT_UNTIL(node_metric(a, "unconfirmed_records") > 1);
-    char *reason = http_expect(a, "GET /_ready", "", NULL, 200).body;
+    char *reason = http_expect(a, "GET /_ready", "", nullptr, 200).body;
     assert_int_equal(occurrences(reason, "is unreachable"), 2);
 
     /* A joiner that works may go, although others are down. */
@@ -410,7 +411,7 @@ static bool status_has_sizes(const char *name, double bytes, double missing) {
     char *entry = strstr(json, text("\"name\":\"%s\"", name));
     char *sizes = text("\"bytes\":%.0f,\"missing_bytes\":%.0f", bytes, missing);
 
-    if (entry == NULL)
+    if (entry == nullptr)
         return false;
     *strchr(entry, '}') = '\0';
     return strcmp(strstr(entry, "\"bytes\""), sizes) == 0;

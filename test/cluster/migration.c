@@ -16,7 +16,7 @@ TEST_CASE(cluster_is_upgraded_one_node_at_a_time_without_an_error) {
     a->prefix = b->prefix = c->prefix = old_prefix;
     cluster_add("abc");
     batch_put(a, old_keys);
-    char *view = file_read("a/view", NULL);
+    char *view = file_read("a/view", nullptr);
 
     for (size_t i = 0; i < COUNT(others); i++) {
         struct node *node = node_named("abc"[i]);
@@ -32,7 +32,7 @@ TEST_CASE(cluster_is_upgraded_one_node_at_a_time_without_an_error) {
         load_finish();
         batch_expect(node, old_keys);
     }
-    assert_string_equal(file_read("a/view", NULL), view);
+    assert_string_equal(file_read("a/view", nullptr), view);
 }
 
 TEST_CASE(cluster_goes_back_one_node_at_a_time_without_an_error) {
@@ -41,7 +41,7 @@ TEST_CASE(cluster_goes_back_one_node_at_a_time_without_an_error) {
 
     cluster_start("abc");
     batch_put(a, old_keys);
-    char *view = file_read("a/view", NULL);
+    char *view = file_read("a/view", nullptr);
 
     for (size_t i = 0; i < COUNT(others); i++) {
         struct node *node = node_named("abc"[i]);
@@ -55,7 +55,7 @@ TEST_CASE(cluster_goes_back_one_node_at_a_time_without_an_error) {
         load_finish();
         batch_expect(node, old_keys);
     }
-    assert_string_equal(file_read("a/view", NULL), view);
+    assert_string_equal(file_read("a/view", nullptr), view);
 }
 
 /* No node of 5.10 runs beside a new one. One of them has crashed. */
@@ -66,7 +66,7 @@ TEST_CASE(cluster_of_5_10_is_upgraded_after_a_full_stop) {
     a->prefix = b->prefix = c->prefix = old_prefix;
     cluster_add("abc");
     batch_put(a, old_keys);
-    char *view = file_read("a/view", NULL);
+    char *view = file_read("a/view", nullptr);
 
     node_stop(a);
     node_kill(b);
@@ -76,7 +76,7 @@ TEST_CASE(cluster_of_5_10_is_upgraded_after_a_full_stop) {
     cluster_add("abc");
     MUST("! ls ?/*.log");
     batch_expect(b, old_keys);
-    assert_string_equal(file_read("a/view", NULL), view);
+    assert_string_equal(file_read("a/view", nullptr), view);
 
     /* A node that is started with the old program by mistake does no harm. */
     node_stop(c);

@@ -17,12 +17,13 @@ static bool namespace_is_possible(void) {
 }
 
 /* Before main() begins, start this program again in the namespace. */
-__attribute__((constructor)) static void namespace_enter(void) {
-    if (getenv("IN_NAMESPACE") != NULL && system("ip link set lo up") != 0)
+[[gnu::constructor]]
+static void namespace_enter(void) {
+    if (getenv("IN_NAMESPACE") != nullptr && system("ip link set lo up") != 0)
         exit(1);
-    if (getenv("IN_NAMESPACE") == NULL && namespace_is_possible())
+    if (getenv("IN_NAMESPACE") == nullptr && namespace_is_possible())
         execlp("unshare", "unshare", "-rn", "env", "IN_NAMESPACE=1",
-               realpath("/proc/self/exe", NULL), (char *)NULL);
+               realpath("/proc/self/exe", nullptr), (char *)nullptr);
 }
 
 /* Give a node a machine. Both ends of its cable are named after its address,
@@ -59,7 +60,7 @@ static void network_repair(void) {
 static void network_create(void) {
     test_needs("ip");
     test_needs("nft");
-    if (getenv("IN_NAMESPACE") == NULL)
+    if (getenv("IN_NAMESPACE") == nullptr)
         test_skip("this system does not allow `unshare -rn` with veth and nft");
     etcd_host = "0.0.0.0";
     MUST("ip address replace " ROUTER " dev lo &&"
@@ -99,14 +100,14 @@ TEST_CASE(isolated_node_goes_unnoticed_and_serves_no_old_value) {
     network_isolate(c);
     put(a, key, "new");
     FILE *writer = http_start(c, "PUT /other", "", "refused");
-    http_expect(c, text("GET %s", key), "", NULL, 503);
+    http_expect(c, text("GET %s", key), "", nullptr, 503);
     assert_int_equal(http_finish(writer).status, 503);
     WAIT_UNTIL(!is_ready(c));
     await_unreachable(a, 1);
 
     network_repair();
     cluster_settle();
-    expect_read(c, "/other", NULL);
+    expect_read(c, "/other", nullptr);
     load_finish();
 }
 
@@ -215,7 +216,7 @@ TEST_CASE(nodes_have_names_and_ipv6_addresses) {
     /* These three nodes run on the router. Many systems resolve localhost to
      * ::1 first, but the test sends its requests to 127.0.0.1. */
     a->prefix = "";
-    a->host = NULL;
+    a->host = nullptr;
     a->flags =
         text("-etcd http://localhost:%d -host localhost -listen 127.0.0.1",
              etcd.port);

@@ -140,7 +140,7 @@ TEST_CASE(members_ignore_the_cluster_that_a_newcomer_founds_in_an_empty_etcd) {
     WAIT_UNTIL(is_ready(a) && is_ready(b));
     load_start("ab", SLOW);
     WAIT_UNTIL(node_logged(a, "the view of another cluster") > 0);
-    http_expect(c, "GET /old/00000", "", NULL, 503);
+    http_expect(c, "GET /old/00000", "", nullptr, 503);
     batch_expect(a, old_keys);
 
     node_kill(c);
@@ -168,7 +168,7 @@ static void expect_no_founding(const char *names) {
     pass_time(30);
     for (const char *name = names; *name != '\0'; name++) {
         http_expect(node_named(*name), "PUT /key", "", "1", 503);
-        http_expect(node_named(*name), "GET /_export", "", NULL, 503);
+        http_expect(node_named(*name), "GET /_export", "", nullptr, 503);
         MUST("test ! -e %c/view", *name);
     }
 }

@@ -8,11 +8,11 @@
 
 #include <sys/socket.h>
 
-#define VALUE_MAX (16 * MIB)
-#define READERS   40
+constexpr size_t VALUE_MAX = 16 * MIB;
+constexpr int READERS = 40;
 
 /* This is more than a fault of stalled-values lets pass, but quick to move. */
-#define VALUE_BYTES (2 * MIB)
+constexpr size_t VALUE_BYTES = 2 * MIB;
 
 /* Return a value of VALUE_BYTES. Each number has another. */
 static char *value_of(int number) {
@@ -37,8 +37,8 @@ static char *cluster_start_with(const char *value) {
 /* Return once node a has begun the reads of so many clients. */
 static void readers_begin(FILE *readers[READERS], const char *key) {
     for (int i = 0; i < READERS; i++)
-        readers[i] = http_start(a, text("GET %s", key), "", NULL);
-    http_expect(a, "GET /_health", "", NULL, 200);
+        readers[i] = http_start(a, text("GET %s", key), "", nullptr);
+    http_expect(a, "GET /_health", "", nullptr, 200);
 }
 
 static void readers_finish(FILE *readers[READERS], const char *value) {
@@ -62,7 +62,8 @@ TEST_CASE(node_without_a_copy_fetches_each_version_once) {
 
         /* Half of the readers come during the fetch, and half after it. */
         for (int i = 0; i < READERS; i++) {
-            readers[version][i] = http_start(a, text("GET %s", key), "", NULL);
+            readers[version][i] =
+                http_start(a, text("GET %s", key), "", nullptr);
             if (i >= READERS / 2)
                 assert_true(http_has_input(readers[version][i], PATIENCE_MS));
         }
@@ -82,13 +83,13 @@ static void holders_stall(bool is_on) {
         node_fault(node_named(*name), "stalled-values", is_on);
 }
 
-/* Return a holder that has tried to send its value, or NULL if none has. */
+/* Return a holder that has tried to send its value, or null if none has. */
 static struct node *stalled_holder(void) {
     for (const char *name = "bcd"; *name != '\0'; name++) {
         if (access(text("%c.stalled-values.met", *name), F_OK) == 0)
             return node_named(*name);
     }
-    return NULL;
+    return nullptr;
 }
 
 /* Only a reset tells the node at once that a client has gone. The HEAD takes
@@ -102,7 +103,7 @@ static void readers_hang_up(FILE **readers, int count, const char *key) {
         setsockopt(fd, SOL_SOCKET, SO_LINGER, &reset, sizeof reset);
         fclose(readers[i]);
     }
-    http_expect(a, text("HEAD %s", key), "", NULL, 200);
+    http_expect(a, text("HEAD %s", key), "", nullptr, 200);
 }
 
 TEST_CASE(fetch_goes_on_if_its_first_reader_hangs_up) {
@@ -110,10 +111,10 @@ TEST_CASE(fetch_goes_on_if_its_first_reader_hangs_up) {
     FILE *readers[READERS];
 
     holders_stall(true);
-    FILE *first = http_start(a, text("GET %s", key), "", NULL);
-    WAIT_UNTIL(stalled_holder() != NULL);
+    FILE *first = http_start(a, text("GET %s", key), "", nullptr);
+    WAIT_UNTIL(stalled_holder() != nullptr);
     readers_begin(readers, key);
-    http_expect(a, text("HEAD %s", key), "", NULL, 200);
+    http_expect(a, text("HEAD %s", key), "", nullptr, 200);
 
     readers_hang_up(&first, 1, key);
     holders_stall(false);
@@ -149,7 +150,7 @@ static void expect_value_from_another_holder(int signal_number) {
 
     holders_stall(true);
     readers_begin(readers, key);
-    WAIT_UNTIL(stalled_holder() != NULL);
+    WAIT_UNTIL(stalled_holder() != nullptr);
     struct node *source = stalled_holder();
     if (signal_number == SIGKILL)
         node_kill(source);
@@ -175,9 +176,9 @@ TEST_CASE(fetch_that_fails_costs_only_the_readers_whose_time_is_up) {
 
     holders_stall(true);
     readers_begin(readers, key);
-    WAIT_UNTIL(stalled_holder() != NULL);
+    WAIT_UNTIL(stalled_holder() != nullptr);
     pass_time(4);
-    FILE *late = http_start(a, text("GET %s", key), "", NULL);
+    FILE *late = http_start(a, text("GET %s", key), "", nullptr);
 
     for (int i = 0; i < READERS; i++) {
         struct response failure = http_finish(readers[i]);
@@ -252,7 +253,7 @@ static bool questions_are_cheap(const char *key) {
         for (size_t i = 0; i < COUNT(questions); i++)
             http_expect(node_named(*name),
                         text("%s %s", questions[i].method, key),
-                        questions[i].headers, NULL, questions[i].status);
+                        questions[i].headers, nullptr, questions[i].status);
     }
     size_t after = cluster_io("abcd", "rchar:") + cluster_io("abcd", "wchar:");
     return after - before < VALUE_BYTES / 2;
@@ -277,8 +278,8 @@ TEST_CASE(expired_value_is_not_fetched) {
         WAIT_UNTIL(live_bytes(*name) >= VALUE_BYTES);
     node_fault(a, "fast-clock", true);
     holders_stall(true);
-    expect_read(a, key, NULL);
-    http_expect(b, text("HEAD %s", key), "", NULL, 200);
+    expect_read(a, key, nullptr);
+    http_expect(b, text("HEAD %s", key), "", nullptr, 200);
 }
 
 /* The key is on a, b and c. Node c has missed the write, and b is down. Until
@@ -297,7 +298,7 @@ TEST_CASE(read_that_needs_no_value_still_waits_for_its_write_back) {
     for (size_t i = 0; i < COUNT(questions); i++)
         clients[i] =
             http_start(i % 2 == 0 ? a : c, text("%s /key", questions[i].method),
-                       questions[i].headers, NULL);
+                       questions[i].headers, nullptr);
     sleep_ms(MOMENT_MS / 2);
     for (size_t i = 0; i < COUNT(questions); i++)
         assert_false(http_has_input(clients[i], 0));
@@ -317,20 +318,20 @@ static void expect_large_reads(const struct node *node, const char *key,
     char *get = text("GET %s", key);
 
     struct response head =
-        http_expect(node, text("HEAD %s", key), "", NULL, 200);
+        http_expect(node, text("HEAD %s", key), "", nullptr, 200);
     assert_string_equal(response_header(head, "Content-Length"), "2097152");
     assert_string_equal(response_header(head, "Content-Type"), "a/b");
     assert_string_equal(response_header(head, "ETag"), etag);
     assert_string_not_equal(response_header(head, "TTL"), "");
 
-    http_expect(node, get, text("If-None-Match: %s\r\n", etag), NULL, 304);
-    http_expect(node, get, "Range: bytes=2097152-\r\n", NULL, 416);
-    expect_body(http(node, get, "If-None-Match: \"x\"\r\n", NULL), 200, value,
-                VALUE_BYTES);
-    expect_body(http(node, get, "Range: bytes=7-\r\n", NULL), 206, value + 7,
+    http_expect(node, get, text("If-None-Match: %s\r\n", etag), nullptr, 304);
+    http_expect(node, get, "Range: bytes=2097152-\r\n", nullptr, 416);
+    expect_body(http(node, get, "If-None-Match: \"x\"\r\n", nullptr), 200,
+                value, VALUE_BYTES);
+    expect_body(http(node, get, "Range: bytes=7-\r\n", nullptr), 206, value + 7,
                 VALUE_BYTES - 7);
-    expect_body(http(node, get, "Range: bytes=5-9\r\n", NULL), 206, value + 5,
-                5);
+    expect_body(http(node, get, "Range: bytes=5-9\r\n", nullptr), 206,
+                value + 5, 5);
 }
 
 /* Each node lacks one of the keys, and each key is written by both versions. */

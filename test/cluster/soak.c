@@ -14,21 +14,24 @@
 
 #include <sys/param.h>
 
-#define NAMES     "abcd"
-#define MINUTE_MS 60000
-#define DOWN_MS   15000 /* A node stays killed, frozen or stopped so long. */
-#define SETTLE_MS (20 * MINUTE_MS)
+#define NAMES "abcd"
+constexpr int MINUTE_MS = 60000;
+
+/* A node stays killed, frozen or stopped so long. */
+constexpr int DOWN_MS = 15000;
+
+constexpr int SETTLE_MS = 20 * MINUTE_MS;
 
 /* We promise that a tombstone goes within this time. */
-#define TOMBSTONE_MS (10 * MINUTE_MS)
+constexpr int TOMBSTONE_MS = 10 * MINUTE_MS;
 
 /* ---- The data */
 
-#define BATCH_MB       4 /* A batch has so many values of a megabyte. */
-#define SMALL_PER_MB   10
-#define SMALL_VALUE    "a small value"
-#define PASSING_A_TURN 8
-#define PACE_MS        300
+constexpr int BATCH_MB = 4; /* A batch has so many values of a megabyte. */
+constexpr int SMALL_PER_MB = 10;
+#define SMALL_VALUE "a small value"
+constexpr int PASSING_A_TURN = 8;
+constexpr int PACE_MS = 300;
 
 /* The "large" keys hold the gigabytes. The "small" keys fill the index, and are
  * written once. A "passing" key is written once, and expires or is deleted. */
@@ -43,7 +46,7 @@ static const struct node *any_node(void) {
     return node_named(serving[(size_t)random() % strlen(serving)]);
 }
 
-/* Start the load on all running nodes but `spared`, which may be NULL. */
+/* Start the load on all running nodes but `spared`, which may be null. */
 static void clients_start(const struct node *spared) {
     memset(serving, 0, sizeof serving);
     for (const char *name = NAMES; *name != '\0'; name++) {
@@ -74,7 +77,7 @@ static void passing_write(void) {
         http_expect(any_node(), text("PUT %s", key), "TTL: 5\r\n", "v", 200);
     } else {
         put(any_node(), key, "v");
-        put(any_node(), key, NULL);
+        put(any_node(), key, nullptr);
     }
 }
 
@@ -105,7 +108,7 @@ static void data_exercise_for(int64_t ms) {
 
 /* Expect that repair comes to an end, and then list and read all keys. */
 static void data_check(void) {
-    clients_start(NULL);
+    clients_start(nullptr);
     for (const char *name = serving; *name != '\0'; name++) {
         const struct node *node = node_named(*name);
 
@@ -119,7 +122,7 @@ static void data_check(void) {
         batch_expect(any_node(), large[i]);
     }
     char *small =
-        http_expect(a, "GET /_export?prefix=small/", "", NULL, 200).body;
+        http_expect(a, "GET /_export?prefix=small/", "", nullptr, 200).body;
     assert_int_equal(occurrences(small, SMALL_VALUE), small_count);
     sleep_ms(6000); /* The last TTL ends. */
     batch_expect_listed(a, (struct batch){.prefix = "/passing/"});
@@ -202,7 +205,7 @@ struct usage {
 /* Return the number that a shell command prints. */
 static double measure(const char *command) {
     MUST("{ %s; } >measure.out 2>/dev/null", command);
-    return atof(file_read("measure.out", NULL));
+    return atof(file_read("measure.out", nullptr));
 }
 
 /* Print a row for an event that began at `began_at`, and return its numbers. */
@@ -240,7 +243,7 @@ static void usage_judge(struct usage usage, double live_mb) {
 static double soak_setting(const char *name) {
     const char *value = getenv(name);
 
-    EXPECT(value != NULL && atof(value) > 0, "%s must be positive", name);
+    EXPECT(value != nullptr && atof(value) > 0, "%s must be positive", name);
     return atof(value);
 }
 
@@ -257,7 +260,7 @@ static void round_run(int64_t round_ms) {
         event_cause(event, node);
         int slowest_without_ms = load_stop();
 
-        clients_start(NULL);
+        clients_start(nullptr);
         EXERCISE_UNTIL(cluster_is_settled());
         data_exercise_for(round_ms / 60); /* Repairs go on after the event. */
         int slowest_with_ms = load_stop();
@@ -267,7 +270,7 @@ static void round_run(int64_t round_ms) {
 
     int earlier_count = passing_count;
     int64_t calm_at = now_ms();
-    clients_start(NULL);
+    clients_start(nullptr);
     data_exercise_for(MAX(ends_at - calm_at, round_ms / 2));
     struct usage usage = usage_print(CALM, "", calm_at, load_stop());
     usage_judge(usage, batch_count * BATCH_MB);

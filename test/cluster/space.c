@@ -5,7 +5,7 @@
  */
 #include "../support/cluster.h"
 
-#define MINUTE 60
+constexpr int MINUTE = 60;
 
 /* ---- An idle cluster */
 
@@ -73,7 +73,7 @@ TEST_CASE(space_comes_back_and_deleted_keys_do_not) {
     cluster_kill("abc");
     cluster_add("abc");
     batch_expect_listed(a, nothing);
-    expect_read(c, "/gone/expired", NULL);
+    expect_read(c, "/gone/expired", nullptr);
     batch_expect(c, kept);
 }
 
@@ -106,7 +106,7 @@ DISK_TEST_CASE(one_full_disk_goes_unnoticed, EVERYWHERE) {
 
     WAIT_UNTIL(stays_idle("abc"));
     char *refusal =
-        http_expect(a, "DELETE /_nodes/delete/b", "", NULL, 409).body;
+        http_expect(a, "DELETE /_nodes/delete/b", "", nullptr, 409).body;
     assert_non_null(strstr(refusal, "c has a full disk"));
     MUST("rm c/other.*");
     WAIT_UNTIL(node_metric(c, "disk_full") == 0);
@@ -128,8 +128,8 @@ DISK_TEST_CASE(nothing_waits_for_the_room_of_a_node_that_is_down, EVERYWHERE) {
     /* While b is frozen, these reads wait for c. During the first, node a sends
      * c a PING. The PONG says that c is full, and precedes the second reply. */
     cluster_signal("b", SIGSTOP);
-    expect_read(a, "/absent", NULL);
-    expect_read(a, "/absent", NULL);
+    expect_read(a, "/absent", nullptr);
+    expect_read(a, "/absent", nullptr);
     cluster_signal("b", SIGCONT);
 
     batch_put(a, missed);
@@ -172,7 +172,7 @@ DISK_TEST_CASE(reads_deletes_and_expiry_work_while_a_full_node_compacts,
     WAIT_UNTIL(node_metric(b, "keys") == 310);
     assert_true(node_metric(c, "keys") == 110);
     node_kill(a);
-    put(b, huge_key, NULL);
+    put(b, huge_key, nullptr);
 
     node_await_hang(c, faults[0]);
     WITHIN_MINUTES(8, node_stores(c, " 00000001 expiring "));
@@ -186,7 +186,7 @@ DISK_TEST_CASE(reads_deletes_and_expiry_work_while_a_full_node_compacts,
         node_fault(c, faults[i], false);
     }
     WAIT_UNTIL(node_metric(c, "disk_full") == 0);
-    expect_read(c, "/expiring", NULL);
+    expect_read(c, "/expiring", nullptr);
 }
 
 /* The client fills the disks itself, so deletes can free them. */
@@ -212,13 +212,13 @@ DISK_TEST_CASE(two_full_disks_refuse_writes_until_keys_are_deleted,
     http_expect(b, "PUT /refused", "", "value", 507);
     expect_read(c, "/filling0", value);
     char *file =
-        http_expect(b, "GET /_export?prefix=filling0", "", NULL, 200).body;
+        http_expect(b, "GET /_export?prefix=filling0", "", nullptr, 200).body;
     http_expect(a, "PUT /_import", "", file, 507);
 
-    http_expect_many(b, "DELETE /filling", NULL, VALUES, 200);
+    http_expect_many(b, "DELETE /filling", nullptr, VALUES, 200);
     WAIT_UNTIL(http_status(a, "PUT /_import", file) == 200);
     expect_read(c, "/filling0", value);
-    expect_read(c, "/refused", NULL);
+    expect_read(c, "/refused", nullptr);
 }
 
 /* These writes get 504, and reach only node a, or only node b. The others then
@@ -234,7 +234,7 @@ DISK_TEST_CASE(full_cluster_is_read_exported_and_joined_despite_failed_writes,
     http_expect(a, "PUT /replaced", "", repeated('v', 16 * MIB), 504);
     http_expect(a, "PUT /expired", "TTL: 1\r\n", "failed", 504);
     http_expect(a, "PUT /new", "", "failed", 504);
-    http_expect(a, "DELETE /unknown", "", NULL, 504);
+    http_expect(a, "DELETE /unknown", "", nullptr, 504);
 
     /* Node a must not repair its records while b has room. */
     node_fault(a, "no-space", true);
@@ -252,10 +252,11 @@ DISK_TEST_CASE(full_cluster_is_read_exported_and_joined_despite_failed_writes,
     pass_time(2);
 
     expect_read(a, "/replaced", "kept-1");
-    expect_read(a, "/unknown", NULL);
+    expect_read(a, "/unknown", nullptr);
     for (char name = 'a'; name <= 'c'; name++) {
         char *file =
-            http_expect(node_named(name), "GET /_export", "", NULL, 200).body;
+            http_expect(node_named(name), "GET /_export", "", nullptr, 200)
+                .body;
 
         assert_int_equal(occurrences(file, "kept-"), 2);
         assert_non_null(strstr(file, "end of the export: 2 keys"));
@@ -304,7 +305,7 @@ DISK_TEST_CASE(full_node_keeps_room_for_a_compaction, EVERYWHERE) {
     cluster_start_on_small_disks("abc");
     disk_fill(c, 5);
     http_expect_many(a, text("PUT /%s", key), "", 3000, 200);
-    http_expect_many(a, text("DELETE /%s", key), NULL, 3000, 200);
+    http_expect_many(a, text("DELETE /%s", key), nullptr, 3000, 200);
     assert_in_range(node_metric(c, "log_bytes"), 0, 2 * MIB);
 }
 
@@ -319,7 +320,7 @@ DISK_TEST_CASE(full_node_that_has_missed_deletes_gets_its_space_back,
     batch_await(c, stored);
     node_kill(c);
     batch_delete(a, stored);
-    http_expect_many(a, "DELETE /unknown", NULL, 30000, 200);
+    http_expect_many(a, "DELETE /unknown", nullptr, 30000, 200);
     disk_leave(c, 2);
     node_start(c);
     WAIT_UNTIL(!node_stores(c, stored.prefix));
@@ -329,7 +330,7 @@ DISK_TEST_CASE(full_node_that_has_missed_deletes_gets_its_space_back,
  * newer value that it cannot store, and must not fetch that in every walk. */
 DISK_TEST_CASE(full_node_with_an_old_tombstone_stays_idle, EVERYWHERE) {
     cluster_start_on_small_disks("abc");
-    put(a, "/deleted", NULL);
+    put(a, "/deleted", nullptr);
     WAIT_UNTIL(node_stores(c, "deleted"));
     disk_fill(c, 20);
     put(a, "/deleted", repeated('v', 2 * MIB));
@@ -352,7 +353,7 @@ DISK_TEST_CASE(read_waits_for_a_slow_holder_if_another_replica_is_full,
     cluster_signal("c", SIGSTOP);
     node_fault(a, "hanging-read", true);
     node_fault(b, "no-space", false);
-    FILE *reader = http_start(b, "GET /key", "", NULL);
+    FILE *reader = http_start(b, "GET /key", "", nullptr);
     WAIT_UNTIL(access("a.hanging-read.met", F_OK) == 0 ||
                http_has_input(reader, 0));
     cluster_signal("c", SIGCONT);

@@ -26,7 +26,6 @@
 #include <errno.h>
 #include <netinet/in.h>
 #include <setjmp.h>
-#include <stdbool.h>
 #include <string.h>
 #include <sys/mman.h>
 #include <sys/param.h>
@@ -66,8 +65,8 @@
 #define ENCLOSING_MARKS "\xf1\xf2\xf3\xf4\xf5\xfc"
 
 /* rules.mk gives the server a journal of these small sizes. */
-#define JOURNAL_BYTES 16384
-#define FRAME_BYTES   128
+constexpr int JOURNAL_BYTES = 16384;
+constexpr int FRAME_BYTES = 128;
 
 /* Every random number is ID, and so that is the id of the node a. */
 #define ID    "1111111111111111"
@@ -280,7 +279,7 @@ static void text_seal_message(struct text *text, size_t start) {
     size_t line_len = strcspn(line, "\n") + 1;
     const char *space = memrchr(line, ' ', line_len);
 
-    if (space == NULL || start + line_len > text->len)
+    if (space == nullptr || start + line_len > text->len)
         return;
     size_t key_at = (size_t)(space + 1 - text->data);
     size_t body_len = text->len - start - line_len;
@@ -299,10 +298,11 @@ static void text_end_export(struct text *text) {
     unsigned count = 0, sum = 0;
     char line[64];
 
-    for (const char *at = text->data; (at = strchr(at, '\n')) != NULL; at++) {
+    for (const char *at = text->data; (at = strchr(at, '\n')) != nullptr;
+         at++) {
         if (strspn(at + 1, "0123456789abcdef") == strlen("checksum")) {
             count++;
-            sum += (unsigned)strtoul(at + 1, NULL, 16);
+            sum += (unsigned)strtoul(at + 1, nullptr, 16);
         }
     }
     sprintf(line, "end of the export: %u keys, sum %08x\n", count, sum);
@@ -353,7 +353,7 @@ static void text_seal(struct text *text, size_t start, char mark) {
 }
 
 static bool is_step(char byte) {
-    return byte != '\0' && strchr(target->steps, byte) != NULL;
+    return byte != '\0' && strchr(target->steps, byte) != nullptr;
 }
 
 /* Append the input up to the next step or END, and resolve its marks. */
@@ -368,7 +368,7 @@ static void text_expand(struct text *text) {
 
         if (byte == END[0]) {
             return;
-        } else if (strchr(ENCLOSING_MARKS, byte) != NULL && byte != '\0') {
+        } else if (strchr(ENCLOSING_MARKS, byte) != nullptr && byte != '\0') {
             text_expand(text);
             text_seal(text, start, byte);
         } else if (byte == OP_ID[0] || byte == NOW[0]) {
@@ -394,7 +394,7 @@ static void text_set(struct text *text, const char *data, size_t len) {
 /* ---- The disk. Files are in memory, and outlive a restart. Each slot of
  * `names` has a descriptor of its own. An empty name is a free slot. */
 
-#define FIRST_FILE_FD 3
+constexpr int FIRST_FILE_FD = 3;
 
 static char names[18][24];
 static bool is_disk_full;
@@ -438,7 +438,7 @@ int fake_fstat(int fd, struct stat *info) {
     int result = fstat(fd, info);
 
     info->st_ino = 0;
-    info->st_ctim = (struct timespec){0};
+    info->st_ctim = (struct timespec){};
     return result;
 }
 
@@ -518,7 +518,8 @@ static jmp_buf end_of_process;
 static bool must_start; /* The files give the node no reason to refuse. */
 
 /* An exit ends the input. */
-_Noreturn void fake_exit(int code) {
+[[noreturn]]
+void fake_exit(int code) {
     assert(code == 0 || (target->may_fail && !must_start));
     input = input_end;
     longjmp(end_of_process, 1);
@@ -555,10 +556,10 @@ int fake_thread(void *(*run)(void *)) {
 }
 
 static void worker_run(void) {
-    if (process.worker == NULL || process.is_in_worker)
+    if (process.worker == nullptr || process.is_in_worker)
         return;
     process.is_in_worker = true;
-    process.worker(NULL);
+    process.worker(nullptr);
     process.is_in_worker = false;
 }
 
@@ -568,8 +569,8 @@ int fake_pipe(int ends[2]) {
 
 /* Release everything, as the end of a process does. The server's section has
  * guard zones between its variables, so the sanitizers must look away. */
-__attribute__((no_sanitize("address", "undefined"))) static void
-process_reset(void) {
+[[gnu::no_sanitize("address", "undefined")]]
+static void process_reset(void) {
     extern volatile uint64_t __start_server[], __stop_server[];
     static uint64_t initial[1 << 18];
     static bool is_saved;
@@ -604,7 +605,7 @@ static void salvage_check(void) {
     file_load("01.corrupt", &kept);
 
     /* A replay may have changed an open log, and added to any other. */
-    if (strstr(log_at_start.data, " open ") == NULL) {
+    if (strstr(log_at_start.data, " open ") == nullptr) {
         assert(kept.len >= log_at_start.len);
         assert(memcmp(kept.data, log_at_start.data, log_at_start.len) == 0);
     }
@@ -657,7 +658,7 @@ static int dial(void) {
 }
 
 int fake_accept(int fd) {
-    return read(fd, &(char){0}, 1) == 1 ? process.unaccepted : -1;
+    return read(fd, &(char){}, 1) == 1 ? process.unaccepted : -1;
 }
 
 /* Only etcd and b can be reached. */
@@ -685,7 +686,7 @@ static void receive(int *fd) {
     heard.data[heard.len] = '\0';
     if (is_verbose)
         fputs(heard.data, stderr);
-    if (strstr(heard.data, target->expected) != NULL)
+    if (strstr(heard.data, target->expected) != nullptr)
         has_heard_expected = true;
     if (count == 0) {
         if (*fd == process.latest_link)
@@ -700,7 +701,7 @@ static void receive(int *fd) {
 static void etcd_serve(int fd) {
     receive(&fd);
     const char *put = strstr(heard.data, "\"success\":[{\"request_put");
-    if (put != NULL) {
+    if (put != nullptr) {
         const char *value =
             strstr(put, "\"value\":\"") + strlen("\"value\":\"");
         text_set(&etcd_view, value, strcspn(value, "\""));
@@ -748,7 +749,7 @@ static void peer_serve(int *link) {
         char *view_end = strstr(line, "\nchecksum ");
         unsigned long long id;
 
-        if (has_verb(line, "VIEW ") && view_end != NULL) {
+        if (has_verb(line, "VIEW ") && view_end != nullptr) {
             view_end += strnlen(view_end, strlen("\nchecksum 00000000\n"));
             peer_adopt(strchr(line, '\n') + 1, view_end);
             write(*link, view_message.data, view_message.len);
@@ -764,7 +765,7 @@ static void peer_serve(int *link) {
             process.latest_link = *link;
         }
         end = strchr(line, '\n');
-        if (end == NULL)
+        if (end == nullptr)
             break;
     }
 }
@@ -830,7 +831,7 @@ static void import_send(const struct text *text) {
 /* ---- Running an input */
 
 /* Inputs with hundreds of restarts would take nearly all of the time. */
-#define STARTS_MAX 6
+constexpr int STARTS_MAX = 6;
 
 /* Take the next step of the input. Each takes a tick of the event loop, and
  * those of etcd take until the node asks it again. */
@@ -898,7 +899,8 @@ int fake_poll(struct pollfd *fds, nfds_t count, int timeout_ms) {
 /* Start a node, and return when it exits or crashes, or the input ends. */
 static void process_run(void) {
     char name[] = "-name=a", etcd[] = "-etcd=http://etcd:2379";
-    char *args[] = {"estoraje", target->is_cluster ? etcd : NULL, name, NULL};
+    char *args[] = {"estoraje", target->is_cluster ? etcd : nullptr, name,
+                    nullptr};
 
     process_reset();
     file_load("01.data", &log_at_start);
@@ -943,10 +945,10 @@ int LLVMFuzzerInitialize(int *argc, char ***argv) {
     const char *name = getenv("TARGET");
     char path[4096];
 
-    for (size_t i = 0; i < COUNT(targets) && name != NULL; i++)
+    for (size_t i = 0; i < COUNT(targets) && name != nullptr; i++)
         if (strcmp(targets[i].name, name) == 0)
             target = &targets[i];
-    if (target == NULL) {
+    if (target == nullptr) {
         fputs("Set TARGET to http, import, peer, log, journal, index, view or "
               "etcd.\n",
               stderr);
@@ -957,11 +959,11 @@ int LLVMFuzzerInitialize(int *argc, char ***argv) {
     const char *first = target->first_input;
     LLVMFuzzerTestOneInput((const uint8_t *)first, strlen(first));
     assert(has_heard_expected);
-    is_verbose = getenv("VERBOSE") != NULL;
+    is_verbose = getenv("VERBOSE") != nullptr;
 
     snprintf(path, sizeof path, "%s/first", (*argv)[*argc - 1]);
     FILE *file = fopen(path, "w");
-    if (file != NULL) {
+    if (file != nullptr) {
         fputs(first, file);
         fclose(file);
     }

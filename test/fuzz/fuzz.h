@@ -22,7 +22,8 @@
 #include <unistd.h>
 
 int server_main(int argc, char **argv);
-_Noreturn void fake_exit(int code);
+[[noreturn]]
+void fake_exit(int code);
 void *fake_keep(void *memory);
 void fake_free(void *memory);
 int fake_open(const char *name, int flags, ...);

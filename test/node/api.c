@@ -21,7 +21,7 @@
 #define FORM                "application/x-www-form-urlencoded"
 
 /* This stands for the status of an error that may have any status. */
-#define REFUSED (-1)
+constexpr int REFUSED = -1;
 
 struct step {
     const char *line;
@@ -34,7 +34,7 @@ struct step {
 static const char *with_tag(const char *string, const char *tag) {
     const char *at = strstr(string, "TAG");
 
-    if (at == NULL)
+    if (at == nullptr)
         return string;
     return text("%.*s%s%s", (int)(at - string), string, tag, at + 3);
 }
@@ -44,10 +44,10 @@ static void steps_run(const struct step *steps) {
     struct node *node = node_run("");
     const char *tag = "";
 
-    for (const struct step *step = steps; step->line != NULL; step++) {
+    for (const struct step *step = steps; step->line != nullptr; step++) {
         bool is_write = step->line[0] == 'P';
         const char *headers = with_tag(step->headers, tag);
-        const char *body = is_write ? step->value : NULL;
+        const char *body = is_write ? step->value : nullptr;
         int status = step->status;
 
         if (status == REFUSED) {
@@ -59,17 +59,17 @@ static void steps_run(const struct step *steps) {
             http_expect(node, step->line, headers, body, status);
         if (is_write && status == 200)
             tag = strtok(response_header(response, "ETag"), "\"");
-        EXPECT(tag != NULL, "%s got no ETag", step->line);
-        if (!is_write && step->value != NULL)
+        EXPECT(tag != nullptr, "%s got no ETag", step->line);
+        if (!is_write && step->value != nullptr)
             assert_string_equal(response.body, step->value);
         const char *whole = text("%s%s", response.head, response.body);
-        if (step->part != NULL)
+        if (step->part != nullptr)
             EXPECT(strstr(whole, with_tag(step->part, tag)), "%s got:\n%s",
                    step->line, whole);
     }
 }
 
-#define STEPS(...) steps_run((const struct step[]){__VA_ARGS__, {0}})
+#define STEPS(...) steps_run((const struct step[]){__VA_ARGS__, {}})
 
 /* The tables leave out the fields that do not matter. */
 #pragma GCC diagnostic ignored "-Wmissing-field-initializers"
@@ -136,7 +136,7 @@ TEST_CASE(only_the_paths_of_the_server_are_reserved) {
     const char *removal = "DELETE /_nodes/delete/{name}";
 
     STEPS({"PUT /", "", 403, "1", "key is missing"},
-          {"DELETE /", "", 403, NULL, "key is missing"},
+          {"DELETE /", "", 403, nullptr, "key is missing"},
           {"POST /_health", "", 403, "1", "reserved"},
           {"DELETE /%5Fhealth", "", 403},
           {"PUT /_re%61dy", "", 403, "1"},
@@ -144,9 +144,9 @@ TEST_CASE(only_the_paths_of_the_server_are_reserved) {
           {"PUT /_cluster_status", "", 403, "1"},
           {"PUT /_nodes_discovery", "", 403, "1"},
           {"PUT /_nodes_discovery_plain", "", 403, "1"},
-          {"DELETE /_nodes/a", "", 403, NULL, removal},
+          {"DELETE /_nodes/a", "", 403, nullptr, removal},
           {"PUT /_nodes/delete/a", "", 403, "1", removal},
-          {"POST /_nodes/delete/a", "", 403, NULL, removal},
+          {"POST /_nodes/delete/a", "", 403, nullptr, removal},
           {"GET /?list", "", 200, ""},
           {"GET /_next/app.js", "", 404, ""},
           {"PUT /_", "", 200, "1"},
@@ -189,7 +189,7 @@ TEST_CASE(queries_forms_encodings_conditions_and_web_pages_cannot_write) {
           {"POST /_import/", "", 400, "2"},
           {"PUT /_import/backup", "", 400, "2"},
           {"PUT //_import/backup", "", 400, "2"},
-          {"DELETE //_nodes/delete/d", "", 400, NULL, "one slash"},
+          {"DELETE //_nodes/delete/d", "", 400, nullptr, "one slash"},
           {"PUT ///_nodes/d", "", 400, "2"},
           {"GET /?list", "", 200, "key\n"},
           {"POST /key", gzip, 415, "2"},
@@ -208,8 +208,8 @@ TEST_CASE(queries_forms_encodings_conditions_and_web_pages_cannot_write) {
 /* The clients that send these writes do not mean to empty the value. */
 TEST_CASE(write_without_a_body_empties_no_value_by_accident) {
     STEPS({"PUT /key", "", 200, "1"},
-          {"PUT /key", TTL("60"), 411, NULL, "replaces"},
-          {"POST /key", "", 411, NULL, "empty"},
+          {"PUT /key", TTL("60"), 411, nullptr, "replaces"},
+          {"POST /key", "", 411, nullptr, "empty"},
           {"POST /key", TYPE(FORM), 411},
           {"POST /key", "", 400, "", "empty"},
           {"POST /key", TYPE("application/json"), 400, ""},
@@ -233,10 +233,10 @@ TEST_CASE(browsers_are_told_not_to_guess_a_type) {
           {"GET /key", RANGE("0-5"), 206, "secret", nosniff},
           {"GET /key", IF_NONE_MATCH(ETAG), 304, "", nosniff},
           {"GET /absent", "", 404, "", nosniff},
-          {"GET /%", "", 400, NULL, nosniff},
+          {"GET /%", "", 400, nullptr, nosniff},
           {"GET /?list", "", 200, "key\n", nosniff},
-          {"GET /_export", "", 200, NULL, nosniff},
-          {"GET /_cluster_status", "", 200, NULL, nosniff});
+          {"GET /_export", "", 200, nullptr, nosniff},
+          {"GET /_cluster_status", "", 200, nullptr, nosniff});
 }
 
 /* The key "ring" is a user's, and only the exact query leads to the page. */
@@ -286,7 +286,7 @@ TEST_CASE(one_range_is_served_and_any_other_is_ignored) {
           {"GET /key", RANGE("-3"), 206, "bcd", TYPE("a/b")},
           {"GET /key", RANGE("-5"), 206, "abcd", "bytes 0-3/4"},
           {"GET /key", RANGE("2-99999999999999999999"), 206, "cd"},
-          {"GET /key", RANGE("4-"), 416, NULL, "Range: bytes */4\r\n"},
+          {"GET /key", RANGE("4-"), 416, nullptr, "Range: bytes */4\r\n"},
           {"GET /key", RANGE("-0"), 416},
           {"GET /key", RANGE("2-1"), 200, "abcd", "Accept-Ranges: bytes\r\n"},
           {"GET /key", RANGE("-"), 200, "abcd"},
@@ -318,7 +318,7 @@ static void conditions_run(const char *value) {
           {"GET /key", IF_MATCH("\"x\"") IF_MATCH(ETAG), 200, value},
           {"HEAD /key", IF_MATCH(ETAG), 200},
           {"HEAD /key", IF_MATCH("\"x\""), 412},
-          {"GET /key", IF_MATCH("W/" ETAG), 412, NULL, "ETag"},
+          {"GET /key", IF_MATCH("W/" ETAG), 412, nullptr, "ETag"},
           {"GET /key", IF_MATCH("\"x\", W/" ETAG), 412},
           {"GET /key", IF_MATCH("TAG"), 412},
           {"GET /key", IF_MATCH("\"*\""), 412},
@@ -379,7 +379,7 @@ TEST_CASE(listing_decodes_and_checks_its_parameters_and_encodes_its_keys) {
           {"DELETE /my%20photos/4", "", 200},
           {"GET /?list&prefix=my+photos%2F", "", 200, "my%20photos/1\n"},
           {"GET /?prefix=my%20photos/1&list=", "", 200, "my%20photos/1\n"},
-          {"GET /?list&prefix=my%2B", "", 200, NULL, "photos/3\n"},
+          {"GET /?list&prefix=my%2B", "", 200, nullptr, "photos/3\n"},
           {"GET /?list&prefix=my%25", "", 200, ""},
           {"GET /?list&prefix=photos", "", 200, ""},
           {"GET /?list&prefix=_health", "", 200, ""},
@@ -388,7 +388,7 @@ TEST_CASE(listing_decodes_and_checks_its_parameters_and_encodes_its_keys) {
           {"GET /?list&after=my+z&limit=1", "", 200, "my%2Bphotos/3\n"},
           {"GET /?list&after=%", "", 400},
           {"GET /?list&after=a&after=b", "", 400},
-          {"GET /?list&limit=0", "", 400, NULL, "at least 1"},
+          {"GET /?list&limit=0", "", 400, nullptr, "at least 1"},
           {"GET /?list&limit=-1", "", 400},
           {"GET /?list&limit=1x", "", 400},
           {"GET /?list&limit=", "", 400},
@@ -426,12 +426,12 @@ TEST_CASE(listing_shows_the_size_of_each_value_on_request) {
 }
 
 TEST_CASE(standalone_node_describes_itself_and_cannot_be_removed) {
-    STEPS({"GET /", "", 200, NULL, "?list"},
+    STEPS({"GET /", "", 200, nullptr, "?list"},
           {"GET /_health", "", 200},
-          {"GET /_nodes/any/key", "", 200, NULL, "\"standalone\""},
-          {"GET /_cluster_status", "", 200, NULL, "\"Ready\""},
+          {"GET /_nodes/any/key", "", 200, nullptr, "\"standalone\""},
+          {"GET /_cluster_status", "", 200, nullptr, "\"Ready\""},
           {"DELETE /_nodes/delete/standalone", "", 409},
-          {"DELETE /_nodes/delete/b", "", 404, NULL, "node"},
+          {"DELETE /_nodes/delete/b", "", 404, nullptr, "node"},
           {"GET /_ready", "", 200});
 }
 /* clang-format on */
@@ -500,10 +500,11 @@ TEST_CASE(etag_never_repeats_across_deletes_and_crashes) {
         const char *etag = response_header(
             http_expect(node, "PUT /key", "", "same", 200), "ETag");
 
-        EXPECT(strstr(seen, etag) == NULL, "the ETag %s has come back", etag);
+        EXPECT(strstr(seen, etag) == nullptr, "the ETag %s has come back",
+               etag);
         seen = text("%s %s", seen, etag);
         if (i % 7 == 0)
-            put(node, "/key", NULL);
+            put(node, "/key", nullptr);
         if (i % 35 == 0)
             node_restart(node);
     }
@@ -513,19 +514,19 @@ TEST_CASE(etag_never_repeats_across_deletes_and_crashes) {
 static void expect_date(const struct node *node, const char *line,
                         time_t ahead_seconds) {
     const char *format = "%a, %d %b %Y %H:%M:%S GMT";
-    char *date = response_header(http(node, line, "", NULL), "Date");
-    struct tm parsed = {0};
+    char *date = response_header(http(node, line, "", nullptr), "Date");
+    struct tm parsed = {};
     char printed[64];
 
-    EXPECT(strptime(date, format, &parsed) != NULL, "%s got the date \"%s\"",
+    EXPECT(strptime(date, format, &parsed) != nullptr, "%s got the date \"%s\"",
            line, date);
     time_t seconds = timegm(&parsed);
     strftime(printed, sizeof printed, format, &parsed);
     assert_string_equal(date, printed);
 
     /* time() may be a moment behind the clock that the node reads. */
-    assert_in_range(seconds - ahead_seconds, time(NULL) - PATIENCE_MS / 1000,
-                    time(NULL) + 1);
+    assert_in_range(seconds - ahead_seconds, time(nullptr) - PATIENCE_MS / 1000,
+                    time(nullptr) + 1);
 }
 
 TEST_CASE(every_response_has_the_date_in_gmt) {
@@ -561,7 +562,7 @@ TEST_CASE(latest_write_decides_when_a_key_expires) {
     for (int status = 200; status != 404; sleep_ms(5)) {
         bool must_be_gone = now_ms() > gone_by;
 
-        struct response response = http(node, "GET /shortened", "", NULL);
+        struct response response = http(node, "GET /shortened", "", nullptr);
         status = response.status;
         EXPECT(status == 404 || !must_be_gone, "the key is still there");
         if (status == 200)
@@ -581,14 +582,15 @@ TEST_CASE(read_tells_how_many_seconds_a_key_has_left) {
     http_expect(node, "PUT /key", TTL("1000"), "1", 200);
     pass_time(20);
     for (size_t i = 0; i < COUNT(lines); i++) {
-        struct response response = http_expect(node, lines[i], "", NULL, 200);
+        struct response response =
+            http_expect(node, lines[i], "", nullptr, 200);
         int64_t real_seconds = (now_ms() - sent_at) / 1000 + 1;
 
         assert_in_range(atoi(response_header(response, "TTL")),
                         980 - real_seconds, 980);
     }
     put(node, "/key", "2");
-    assert_null(strstr(http(node, "GET /key", "", NULL).head, "TTL"));
+    assert_null(strstr(http(node, "GET /key", "", nullptr).head, "TTL"));
 }
 
 TEST_CASE(keys_expire_while_the_node_is_down) {
@@ -600,7 +602,7 @@ TEST_CASE(keys_expire_while_the_node_is_down) {
     node_kill(node);
     node_fault(node, "wrong-clock", true);
     node_start(node);
-    expect_read(node, "/sooner", NULL);
+    expect_read(node, "/sooner", nullptr);
     expect_read(node, "/?list", "later\n");
 }
 
@@ -621,7 +623,8 @@ TEST_CASE(curl_can_read_each_listed_key) {
           " sed \"s,^,$url,\" | xargs -d '\\n' curl -sS >curl.log 2>&1",
           node->port);
     for (size_t i = 0; i < COUNT(keys); i++)
-        EXPECT(occurrences(file_read("curl.log", NULL), text("(%zu)", i)) == 1,
+        EXPECT(occurrences(file_read("curl.log", nullptr), text("(%zu)", i)) ==
+                   1,
                "curl did not read %s exactly once", keys[i]);
 }
 
@@ -636,7 +639,7 @@ TEST_CASE(sizes_outlast_a_restart_and_cost_no_read) {
 }
 
 /* So many keys of 1 KB are more than the buffers of a socket hold. */
-#define LONG_KEYS 8000
+constexpr int LONG_KEYS = 8000;
 
 static void long_keys_write(const struct node *node, int count) {
     http_expect_many(node, text("PUT /%s", repeated('s', 1000)), "", count,
@@ -668,7 +671,7 @@ TEST_CASE(listing_has_each_key_once_despite_writes) {
     long_keys_write(node, LONG_KEYS);
     http_expect_many(node, "PUT /deleted", "", 1000, 200);
     FILE *first = listing_start(node, "1.1");
-    FILE *second = http_start(node, "GET /?list", "", NULL);
+    FILE *second = http_start(node, "GET /?list", "", nullptr);
 
     /* The new keys are enough to make the tables of the index grow. */
     long_keys_write(node, 1000);
@@ -728,10 +731,10 @@ TEST_CASE(metrics_describe_requests_for_keys_and_the_logs) {
     struct node *node = node_run("");
 
     put(node, "/key", repeated('v', 700000));
-    http_expect(node, "HEAD /key", "", NULL, 200);
-    put(node, "/gone", NULL);
-    http_expect(node, "GET /key", IF_NONE_MATCH("*"), NULL, 304);
-    http_expect_many(node, "GET /absent", NULL, 2, 404);
+    http_expect(node, "HEAD /key", "", nullptr, 200);
+    put(node, "/gone", nullptr);
+    http_expect(node, "GET /key", IF_NONE_MATCH("*"), nullptr, 304);
+    http_expect_many(node, "GET /absent", nullptr, 2, 404);
     http_expect(node, "PUT /_ready", "", "1", 403);
     MUST("curl -fsS 127.0.0.1:%d/_metrics >metrics.log", node->port);
     for (size_t i = 0; i < COUNT(metrics); i++)
@@ -748,20 +751,20 @@ TEST_CASE(metrics_count_only_reads_of_keys_as_hits_and_misses) {
     struct node *node = node_run("");
 
     put(node, "/key", "value");
-    put(node, "/gone", NULL);
-    http_expect(node, "GET /key", "", NULL, 200);
-    http_expect(node, "HEAD /key", "", NULL, 200);
-    http_expect(node, "GET /key", RANGE("1-"), NULL, 206);
-    http_expect(node, "GET /key", IF_NONE_MATCH("*"), NULL, 304);
-    http_expect(node, "GET /key", IF_MATCH("\"x\""), NULL, 412);
-    http_expect(node, "GET /key", RANGE("9-"), NULL, 416);
-    http_expect(node, "GET /gone", "", NULL, 404);
-    http_expect(node, "HEAD /absent", "", NULL, 404);
+    put(node, "/gone", nullptr);
+    http_expect(node, "GET /key", "", nullptr, 200);
+    http_expect(node, "HEAD /key", "", nullptr, 200);
+    http_expect(node, "GET /key", RANGE("1-"), nullptr, 206);
+    http_expect(node, "GET /key", IF_NONE_MATCH("*"), nullptr, 304);
+    http_expect(node, "GET /key", IF_MATCH("\"x\""), nullptr, 412);
+    http_expect(node, "GET /key", RANGE("9-"), nullptr, 416);
+    http_expect(node, "GET /gone", "", nullptr, 404);
+    http_expect(node, "HEAD /absent", "", nullptr, 404);
 
-    http_expect(node, "GET /key", "Bad Header\r\n", NULL, 400);
-    http_expect(node, "GET /?list", "", NULL, 200);
-    http_expect(node, "GET /_export", "", NULL, 200);
-    http_expect(node, "DELETE /_nodes/delete/b", "", NULL, 404);
+    http_expect(node, "GET /key", "Bad Header\r\n", nullptr, 400);
+    http_expect(node, "GET /?list", "", nullptr, 200);
+    http_expect(node, "GET /_export", "", nullptr, 200);
+    http_expect(node, "DELETE /_nodes/delete/b", "", nullptr, 404);
     assert_int_equal(node_metric(node, "reads_total{result=\"hit\"}"), 6);
     assert_int_equal(node_metric(node, "reads_total{result=\"miss\"}"), 2);
 }

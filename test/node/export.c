@@ -11,7 +11,7 @@
 
 #include "../../ring.h"
 
-#define VALUE_MAX  (16 * MIB)
+constexpr size_t VALUE_MAX = 16 * MIB;
 #define FIRST_LINE "estoraje export 1\n"
 #define LAST_LINE  "end of the export"
 #define VERSION    "00060a0b0c0d0e01-a1a2a3a4a5a6a7a8"
@@ -35,15 +35,15 @@ static char *record(const char *key, const char *value) {
 }
 
 /* Return a file with these records, and with the last line that fits them. */
-#define FILE_OF(...) file_of((const char *[]){__VA_ARGS__, NULL})
+#define FILE_OF(...) file_of((const char *[]){__VA_ARGS__, nullptr})
 
 static char *file_of(const char *const *records) {
     char *lines = FIRST_LINE;
     unsigned count = 0, sum = 0;
 
-    for (; records[count] != NULL; count++) {
+    for (; records[count] != nullptr; count++) {
         lines = text("%s%s", lines, records[count]);
-        sum += (unsigned)strtoul(records[count], NULL, 16);
+        sum += (unsigned)strtoul(records[count], nullptr, 16);
     }
     return text("%s" LAST_LINE ": %u keys, sum %08x\n", lines, count, sum);
 }
@@ -77,7 +77,7 @@ static void expect_import(const struct node *node, const char *file, int status,
 static FILE *import_start(const struct node *node, const char *file,
                           const char *end) {
     char *length = text("Content-Length: %zu\r\n", strlen(file));
-    FILE *connection = http_start(node, "PUT /_import", length, NULL);
+    FILE *connection = http_start(node, "PUT /_import", length, nullptr);
 
     assert_true(
         http_write(connection, file, (size_t)(strstr(file, end) - file)));
@@ -121,39 +121,39 @@ static void last_page_put(const struct node *node, int count, size_t len) {
 TEST_CASE(export_has_the_existing_keys_with_its_prefix) {
     struct node *node = node_run("");
 
-    assert_string_equal(http(node, "GET /_export", "", NULL).body,
-                        FILE_OF(NULL));
+    assert_string_equal(http(node, "GET /_export", "", nullptr).body,
+                        FILE_OF(nullptr));
     put(node, "/my%20photos/kept", "old");
     put(node, "/my%20photos/kept", "new");
     put(node, "/my%20photos/deleted", "old");
-    put(node, "/my%20photos/deleted", NULL);
+    put(node, "/my%20photos/deleted", nullptr);
     put(node, "/not/my%20photos/other", "1");
     http_expect(node, "PUT /my%20photos/expired", "TTL: 1\r\n", "old", 200);
     pass_time(2);
 
     struct response photos =
-        http_expect(node, "GET /_export?prefix=my+photos%2F", "", NULL, 200);
+        http_expect(node, "GET /_export?prefix=my+photos%2F", "", nullptr, 200);
     assert_non_null(strstr(photos.body, " my%20photos/kept \nnew\n"));
     expect_exported(photos, 1);
-    expect_exported(http(node, "GET /_export", "", NULL), 2);
+    expect_exported(http(node, "GET /_export", "", nullptr), 2);
 }
 
 /* wget resumes with a range, and would join the parts of two exports. */
 TEST_CASE(export_takes_no_range_and_only_a_prefix) {
     struct node *node = node_run("");
 
-    http_expect(node, "GET /_export", "Range: bytes=10-\r\n", NULL, 400);
-    http_expect(node, "GET /_export?prefx=a", "", NULL, 400);
-    http_expect(node, "GET /_export?prefix=a&sizes", "", NULL, 400);
-    http_expect(node, "GET /_export?limit=1", "", NULL, 400);
+    http_expect(node, "GET /_export", "Range: bytes=10-\r\n", nullptr, 400);
+    http_expect(node, "GET /_export?prefx=a", "", nullptr, 400);
+    http_expect(node, "GET /_export?prefix=a&sizes", "", nullptr, 400);
+    http_expect(node, "GET /_export?limit=1", "", nullptr, 400);
 }
 
 TEST_CASE(paths_of_exports_and_imports_are_not_keys) {
     struct node *node = node_run("");
 
     http_expect(node, "PUT /_export", "", "1", 403);
-    http_expect(node, "DELETE /_export", "", NULL, 403);
-    http_expect(node, "DELETE /_import", "", NULL, 403);
+    http_expect(node, "DELETE /_export", "", nullptr, 403);
+    http_expect(node, "DELETE /_import", "", nullptr, 403);
     put(node, "/_export/1", "1");
     put(node, "/_imports", "1");
 
@@ -162,34 +162,34 @@ TEST_CASE(paths_of_exports_and_imports_are_not_keys) {
                   FILE_OF(record("_import/1", "1"), record("/_nodes/x", "1")),
                   200, 2);
     expect_read(node, "/_import/1", "1");
-    expect_exported(http(node, "GET /_export", "", NULL), 4);
-    put(node, "/_import/1", NULL);
-    put(node, "//_nodes/x", NULL);
-    expect_read(node, "//_nodes/x", NULL);
+    expect_exported(http(node, "GET /_export", "", nullptr), 4);
+    put(node, "/_import/1", nullptr);
+    put(node, "//_nodes/x", nullptr);
+    expect_read(node, "//_nodes/x", nullptr);
 }
 
 /* The file's versions are older than those of the node. */
 TEST_CASE(import_merges_with_new_versions_and_skips_what_has_expired) {
     struct node *node = node_run("");
     char *expired = sealed(
-        text(VERSION " %08x expired \nfile\n", (unsigned)time(NULL) - 9));
+        text(VERSION " %08x expired \nfile\n", (unsigned)time(nullptr) - 9));
     char *file =
         FILE_OF(record("both", "file"), expired, record("deleted", "file"));
 
     put(node, "/both", "node");
     put(node, "/expired", "node");
     put(node, "/other", "node");
-    put(node, "/deleted", NULL);
+    put(node, "/deleted", nullptr);
     expect_import(node, file, 200, 2);
     expect_read(node, "/both", "file");
     expect_read(node, "/deleted", "file");
     expect_read(node, "/expired", "node");
     expect_read(node, "/other", "node");
 
-    char *etag = response_header(http(node, "GET /both", "", NULL), "ETag");
+    char *etag = response_header(http(node, "GET /both", "", nullptr), "ETag");
     assert_string_equal(http_expect(node, "POST /_import", "", file, 200).body,
                         "imported 2 keys, and skipped 1 that had expired\n");
-    http_expect(node, "GET /both", text("If-None-Match: %s\r\n", etag), NULL,
+    http_expect(node, "GET /both", text("If-None-Match: %s\r\n", etag), nullptr,
                 200);
 }
 
@@ -235,7 +235,7 @@ TEST_CASE(file_that_is_cut_off_or_changed_at_any_byte_gets_400) {
         }
     }
     expect_import(node, text("%s\n", file), 400, 2);
-    expect_exported(http(node, "GET /_export", "", NULL), 2);
+    expect_exported(http(node, "GET /_export", "", nullptr), 2);
     expect_import(node, file, 200, 2);
 }
 
@@ -256,7 +256,7 @@ TEST_CASE(flipped_bit_in_a_value_costs_only_its_key) {
     *strstr(file, "damaged") ^= 1;
     expect_import(node, file, 400, 2);
     expect_read(node, "/a", "1");
-    expect_read(node, "/b", NULL);
+    expect_read(node, "/b", nullptr);
     expect_read(node, "/c", "3");
 }
 
@@ -270,9 +270,9 @@ TEST_CASE(damaged_size_costs_at_most_the_next_16_mib) {
     for (size_t i = 0; i < COUNT(sizes); i++) {
         memcpy(file + strlen(FIRST_LINE "12345678 "), sizes[i], 8);
         http_expect(node, "PUT /_import", "", file, 400);
-        expect_read(node, "/damaged", NULL);
+        expect_read(node, "/damaged", nullptr);
         expect_read(node, "/last", "3");
-        put(node, "/last", NULL);
+        put(node, "/last", nullptr);
     }
 }
 
@@ -336,7 +336,7 @@ static FILE *import_half(const struct node *node, const char *first,
                          const char *second) {
     FILE *importer = import_start(node, FILE_OF(first, second), second);
 
-    WAIT_UNTIL(http_status(node, "GET /first", NULL) == 200);
+    WAIT_UNTIL(http_status(node, "GET /first", nullptr) == 200);
     return importer;
 }
 
@@ -429,7 +429,7 @@ TEST_CASE(ten_stalled_exports_and_ten_stalled_imports_hold_up_nobody) {
     put(node, "/large", value);
     expect_read(node, "/large", value);
     expect_import(node, file, 200, 1);
-    expect_exported(http(node, "GET /_export", "", NULL), 5);
+    expect_exported(http(node, "GET /_export", "", nullptr), 5);
 
     for (size_t i = 0; i < COUNT(exporters); i++) {
         fclose(exporters[i]);
@@ -469,7 +469,7 @@ static void buffers_fill(const struct node *node, FILE *clients[SLOW_CLIENTS]) {
 
     for (int i = 0; i < SLOW_CLIENTS; i++) {
         put(node, "/large", value);
-        clients[i] = http_start(node, "GET /large", "", NULL);
+        clients[i] = http_start(node, "GET /large", "", nullptr);
         assert_true(http_has_input(clients[i], PATIENCE_MS));
     }
     put(node, "/large", value);
@@ -482,7 +482,7 @@ TEST_CASE(stalled_exports_of_small_values_stay_within_the_memory_limit) {
     FILE *clients[SLOW_CLIENTS], *exporters[4];
 
     buffers_fill(node, clients);
-    put(node, "/large", NULL);
+    put(node, "/large", nullptr);
     last_page_put(node, 200, 65536);
     size_t full_bytes = (size_t)node_metric(node, "buffer_bytes");
     for (size_t i = 0; i < COUNT(exporters); i++)
@@ -506,8 +506,8 @@ TEST_CASE(slow_readers_leave_imports_and_exports_their_batches) {
     last_page_put(node, 20, 100);
     buffers_fill(node, clients);
     node_fault(node, "traced-reads", true);
-    expect_exported(http(node, "GET /_export?prefix=0", "", NULL), 20);
-    assert_non_null(strstr(file_read("a.trace", NULL), "aaaaaaaaaa"));
+    expect_exported(http(node, "GET /_export?prefix=0", "", nullptr), 20);
+    assert_non_null(strstr(file_read("a.trace", nullptr), "aaaaaaaaaa"));
 
     double keys = node_metric(node, "keys");
     node_fault(node, "hanging-sync", true);
@@ -533,7 +533,7 @@ TEST_CASE(export_takes_its_turn_among_waiting_readers) {
     put(node, "/third", large_value(3));
     buffers_fill(node, clients);
     for (size_t i = 0; i < COUNT(requests); i++) {
-        waiting[i] = http_start(node, requests[i], "", NULL);
+        waiting[i] = http_start(node, requests[i], "", nullptr);
         expect_buffers_within(node, (SLOW_CLIENTS + 1) * VALUE_MAX);
     }
     for (size_t next = 0; next < COUNT(requests); next++) {
@@ -569,8 +569,8 @@ TEST_CASE(export_outlasts_an_overload) {
     FILE *clients[SLOW_CLIENTS];
 
     buffers_fill(node, clients);
-    FILE *exporter = http_start(node, "GET /_export", "", NULL);
-    assert_int_equal(http_status(node, "GET /large", NULL), 503);
+    FILE *exporter = http_start(node, "GET /_export", "", nullptr);
+    assert_int_equal(http_status(node, "GET /large", nullptr), 503);
     expect_exported(http_finish(exporter), 1);
     assert_true(node_metric(node, "buffer_bytes") > 400 * MIB);
 
@@ -585,7 +585,7 @@ TEST_CASE(export_of_middle_sizes_needs_no_turn_for_each_record) {
 
     last_page_put(node, 100, 300000);
     buffers_fill(node, clients);
-    expect_exported(http(node, "GET /_export?prefix=0", "", NULL), 100);
+    expect_exported(http(node, "GET /_export?prefix=0", "", nullptr), 100);
     for (int i = 0; i < SLOW_CLIENTS; i++)
         fclose(clients[i]);
 }
@@ -683,7 +683,7 @@ TEST_CASE(export_gives_up_after_about_a_minute) {
     node_fault(node, "hanging-sync", true);
     http_start(node, "PUT /key", "", "1");
     WAIT_UNTIL(node_metric(node, "keys") == 1);
-    FILE *exporter = http_start(node, "GET /_export", "", NULL);
+    FILE *exporter = http_start(node, "GET /_export", "", nullptr);
     pass_time(45);
     assert_false(http_has_input(exporter, 0));
     WITHIN_MINUTES(1, http_has_input(exporter, 0));

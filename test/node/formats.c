@@ -48,7 +48,7 @@
 #define LARGE_LINE                                                  \
     "52807369 0004942f 00060a0b0c0d0e01-a1a2a3a4a5a6a7a8 f4865700 " \
     "large text/plain\n"
-#define LARGE_LEN  300000
+constexpr int LARGE_LEN = 300000;
 #define LARGE_SIZE "000000000004942f"
 
 static struct node *a, *b;
@@ -109,7 +109,7 @@ static void member_create(void) {
 }
 
 static char *wall_time(void) {
-    return text("%016llx", (unsigned long long)time(NULL) * 1000000);
+    return text("%016llx", (unsigned long long)time(nullptr) * 1000000);
 }
 
 #define SEND(link, ...) assert_true(http_print(link, sealed(text(__VA_ARGS__))))
@@ -177,7 +177,7 @@ TEST_CASE(replica_reads_a_fixed_directory_and_gives_fixed_replies) {
     MUST("mkdir b && cp a/*.data b");
     node_start(b);
     expect_read(b, "/x", "until 2100");
-    expect_read(b, "/y142", NULL);
+    expect_read(b, "/y142", nullptr);
 }
 
 TEST_CASE(replica_writes_a_fixed_log) {
@@ -197,12 +197,12 @@ TEST_CASE(replica_writes_a_fixed_log) {
     node_stop(a);
 
     /* Each process chooses a salt of its own. */
-    char *log = file_read("a/03.data", NULL);
+    char *log = file_read("a/03.data", nullptr);
     char *line = text("estoraje 6 03 %.8s 000002 shut 00000000011d ",
                       log + strlen("estoraje 6 03 "));
     assert_string_equal(log, text("%s%08x\n%s", line, checksum(line),
                                   VALUE TOMBSTONE EXPIRING));
-    assert_string_equal(file_read("a/id", NULL), "0aaaaaaaaaaaaaaa a");
+    assert_string_equal(file_read("a/id", nullptr), "0aaaaaaaaaaaaaaa a");
 }
 
 /* The line is the same after a STORE, and after the node has read its log. */
@@ -231,7 +231,7 @@ TEST_CASE(node_saves_a_fixed_view) {
         "31 d ::1 2 0ddddddddddddddd Leaving lost 8000000a in 11 done 10\n");
 
     member_start_and_dial(view);
-    assert_string_equal(file_read("a/view", NULL), view);
+    assert_string_equal(file_read("a/view", nullptr), view);
 }
 
 /* A node must hang up at any flipped bit, and act on nothing. Its stopped clock
@@ -266,7 +266,7 @@ TEST_CASE(each_flipped_bit_in_a_message_ends_the_connection) {
 /* ---- Node a as a coordinator */
 
 static FILE *link_accept(int listener) {
-    int fd = accept(listener, NULL, NULL);
+    int fd = accept(listener, nullptr, nullptr);
 
     assert_true(fd >= 0);
     FILE *link = fdopen(fd, "r");
@@ -297,7 +297,7 @@ static FILE *coordinator_start(const char *request, FILE **client) {
     lanes[0] = link_accept(listener);
     lanes[1] = link_accept(listener);
 
-    *client = http_start(a, request, "", NULL);
+    *client = http_start(a, request, "", nullptr);
     return lane_with_input();
 }
 
@@ -313,7 +313,7 @@ TEST_CASE(coordinator_sends_fixed_requests) {
          VALUE);
     assert_string_equal(http_finish(client).body, "hello");
 
-    http_start(a, "DELETE /x", "", NULL);
+    http_start(a, "DELETE /x", "", nullptr);
     id = receive(link, "QUERY " ANY " " ANY " 1 0 0 0 0 0 0 0 0 x\n");
     SEND(link, "HAVE %s 0 0 0 " VERSION " " SIZE " 0 0 0 0 x\n", id);
     receive(link, "STORE " ANY " " ANY " 1 0 0 0 " ANY " 0 0 " ANY " 0 x\n"
@@ -419,7 +419,7 @@ TEST_CASE(head_of_a_listing_ends_with_its_headers) {
     SEND(link, "KEYS %s 0 0 0 0 0 0 0 0 %s", receive_list(link, ""),
          with_body("", LISTED "y142 more\n"));
     assert_int_equal(http_receive(client, true).status, 200);
-    http_send(client, "GET /_health", "", NULL, 0);
+    http_send(client, "GET /_health", "", nullptr, 0);
     assert_int_equal(http_finish(client).status, 200);
 }
 
@@ -432,7 +432,7 @@ TEST_CASE(read_judges_an_expiry_by_its_own_beginning) {
     SEND(link, "HAVE %s 0 0 0 " VERSION " 42 0 0 0 0 x\n", id);
     receive(link, "FETCH " ANY " " ANY " 1 0 0 0 " ANY " 0 0 0 0 x\n");
     char *rest = text("00000042 00060a0b0c0d0e01-a1a2a3a4a5a6a7a8 %08x x \n1\n",
-                      (unsigned)time(NULL) + 1);
+                      (unsigned)time(nullptr) + 1);
     pass_time(3);
     SEND(link, "RECORD %s 0 0 0 0 0 42 0 0 42 0 x\n%08x %s", id, checksum(rest),
          rest);
@@ -447,7 +447,7 @@ TEST_CASE(listing_judges_an_expiry_by_the_beginning_of_its_page) {
 
     char *id = receive_list(link, "");
     char *line = text("x 00060a0b0c0d0e01-a1a2a3a4a5a6a7a8 %x 1\n",
-                      (unsigned)time(NULL) + 1);
+                      (unsigned)time(nullptr) + 1);
     pass_time(3);
     SEND(link, "KEYS %s 0 0 0 0 0 0 0 0 %s", id, with_body("", line));
     assert_string_equal(http_finish(client).body, "x\n");
@@ -455,7 +455,7 @@ TEST_CASE(listing_judges_an_expiry_by_the_beginning_of_its_page) {
 
 /* ---- The journal */
 
-#define FRAME_BYTES 4096
+constexpr int FRAME_BYTES = 4096;
 
 static void journal_put(long frame, const char *bytes) {
     FILE *journal = fopen("a/estoraje.journal", "r+");
@@ -510,7 +510,7 @@ TEST_CASE(node_writes_and_imports_a_fixed_export) {
     MUST("mkdir b && cp a/*.data b");
     node_start(b);
     assert_true(node_metric(b, "keys") == 4);
-    char *file = http_expect(b, "GET /_export", "", NULL, 200).body;
+    char *file = http_expect(b, "GET /_export", "", nullptr, 200).body;
     if (strcmp(file, EXPORT(EXPIRING VALUE)) != 0)
         assert_string_equal(file, EXPORT(VALUE EXPIRING));
 
@@ -529,7 +529,7 @@ TEST_CASE(export_tries_a_page_again_until_it_has_no_quorum) {
 
     coordinator_start("GET /_export", &client);
     pass_time(7);
-    http_expect(a, "GET /_health", "", NULL, 200);
+    http_expect(a, "GET /_health", "", nullptr, 200);
     assert_false(http_has_input(client, 0));
     pass_time(10);
     assert_int_equal(http_finish(client).status, 503);

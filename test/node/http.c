@@ -74,18 +74,18 @@ static void expect_responses(FILE *connection, const char *requests,
 }
 
 /* Expect each request to get the status, to store nothing, and to end its
- * connection although the client stays. The list ends with NULL. */
+ * connection although the client stays. The list ends with null. */
 static void expect_rejected(int status, const char *const *requests) {
     struct node *node = node_run("");
 
-    for (; *requests != NULL; requests++)
+    for (; *requests != nullptr; requests++)
         expect_responses(requests_send(node, *requests, MIB), *requests,
                          text("%d", status));
     expect_read(node, "/?list", "");
 }
 
 #define EXPECT_REJECTED(status, ...) \
-    expect_rejected(status, (const char *[]){__VA_ARGS__, NULL})
+    expect_rejected(status, (const char *[]){__VA_ARGS__, nullptr})
 
 /* clang-format off */
 TEST_CASE(malformed_request_lines_are_rejected) {
@@ -261,8 +261,8 @@ TEST_CASE(requests_mean_the_same_in_one_piece_or_many) {
 
         shutdown(fileno(connection), SHUT_WR);
         expect_responses(connection, requests, responses);
-        http_expect(node, "GET /key", "", NULL, is_stored ? 200 : 404);
-        put(node, "/key", NULL);
+        http_expect(node, "GET /key", "", nullptr, is_stored ? 200 : 404);
+        put(node, "/key", nullptr);
     }
 }
 
@@ -272,7 +272,7 @@ static struct response expect_head(FILE *connection, const char *sent,
     assert_true(http_print(connection, sent));
     struct response response = http_receive(connection, true);
     EXPECT(strncmp(response.head, "HTTP/1.", 7) == 0 &&
-               strcasestr(response.head, part) != NULL,
+               strcasestr(response.head, part) != nullptr,
            "expected %s, but got:\n%s", part, response.head);
     return response;
 }

@@ -14,8 +14,8 @@
 
 /* A commit with such a value takes eight frames, and so many of those just
  * exceed a lap. */
-#define FILLER_BYTES 30000
-#define LAP_VALUES   960
+constexpr int FILLER_BYTES = 30000;
+constexpr int LAP_VALUES = 960;
 
 /* Return node a, which is not running yet. */
 static struct node *node_prepare(void) {
@@ -63,7 +63,7 @@ static size_t file_size(const char *path) {
 
 /* Return how often the node has synced such files, under traced-syncs. */
 static int sync_count(const char *suffix) {
-    return occurrences(file_read("a.trace", NULL), text("%s\n", suffix));
+    return occurrences(file_read("a.trace", nullptr), text("%s\n", suffix));
 }
 
 /* This is pass_time() for a node that is about to exit. */
@@ -78,17 +78,17 @@ TEST_CASE(small_writes_and_deletes_come_back_from_the_journal) {
 
     put(node, "/deleted", "1");
     node_restart(node);
-    put(node, "/deleted", NULL);
+    put(node, "/deleted", nullptr);
     keys_put(node, 100, "small");
-    char *tag = response_header(http(node, "GET /0", "", NULL), "ETag");
+    char *tag = response_header(http(node, "GET /0", "", nullptr), "ETag");
 
     node_cut_power(node);
     assert_false(node_stores(node, "small"));
     node_start(node);
     keys_expect(node, 100, "small");
-    expect_read(node, "/deleted", NULL);
-    assert_string_equal(response_header(http(node, "GET /0", "", NULL), "ETag"),
-                        tag);
+    expect_read(node, "/deleted", nullptr);
+    assert_string_equal(
+        response_header(http(node, "GET /0", "", nullptr), "ETag"), tag);
 }
 
 TEST_CASE(small_writes_sync_the_journal_and_a_large_one_its_log) {
@@ -191,7 +191,7 @@ TEST_CASE(journal_is_reused_for_many_laps_and_never_grows) {
     keys_expect_after_cut(node, 100, "last");
     expect_read(node, key_in_log(0, 0), "quiet");
     expect_read(node, key, filler + 5 * LAP_VALUES - 1);
-    http_expect_many(node, "GET /many", NULL, LAP_VALUES, 200);
+    http_expect_many(node, "GET /many", nullptr, LAP_VALUES, 200);
 }
 
 /* Return the times at which the node has last written to its files. */
@@ -237,7 +237,7 @@ TEST_CASE(value_does_not_come_back_after_its_tombstone_is_dropped) {
     char *key = key_in_log(7, 0), *other = key_in_log(7, 1);
 
     put(node, key, "forgotten");
-    put(node, key, NULL);
+    put(node, key, nullptr);
     WITHIN_MINUTES(15, node_metric(node, "keys") == 0);
     put(node, other, repeated('v', 2 * MIB));
     put(node, other, "kept");
@@ -398,7 +398,7 @@ TEST_CASE(stop_does_not_delete_a_file_that_has_replaced_the_journal) {
     MUST("echo precious >new && mv new " JOURNAL);
     kill(node->pid, SIGTERM);
     expect_exit(node, 1, JOURNAL " has been");
-    assert_string_equal(file_read(JOURNAL, NULL), "precious\n");
+    assert_string_equal(file_read(JOURNAL, nullptr), "precious\n");
     keys_expect_after_cut(node, 10, "");
 }
 
@@ -407,7 +407,7 @@ TEST_CASE(logs_that_are_copied_back_after_a_stop_get_no_later_write) {
 
     put(node, "/key", "copied");
     MUST("mkdir copy && cp a/*.data copy");
-    put(node, "/key", NULL);
+    put(node, "/key", nullptr);
     node_stop(node);
     MUST("cp copy/* a");
     expect_refused_start(node, "accept-loss");
@@ -433,7 +433,7 @@ TEST_CASE(disk_that_refuses_headers_gets_no_syncs) {
 
 /* ---- A journal that is lost. Each of these keys has a log of its own. */
 
-#define LOST_KEYS 5
+constexpr int LOST_KEYS = 5;
 
 static const struct damage {
     const char *command, *flipped_text;
@@ -449,7 +449,7 @@ static const struct damage {
     {.flipped_text = "estoraje 6 journal", .intact_keys = LOST_KEYS}};
 
 static void journal_damage(struct damage damage) {
-    if (damage.command != NULL)
+    if (damage.command != nullptr)
         MUST("journal=" JOURNAL " && %s", damage.command);
     else
         journal_flip_bit(damage.flipped_text);
@@ -540,7 +540,7 @@ TEST_CASE(log_with_a_damaged_header_is_salvaged_with_its_commits) {
     put_into_log(node, 7, 3, "synced");
     node_stop(node);
     node_start(node);
-    put(node, key_in_log(7, 0), NULL);
+    put(node, key_in_log(7, 0), nullptr);
     put(node, key_in_log(7, 1), "committed");
     node_cut_power(node);
     MUST("sed -i '1s/./?/g' a/07.data");
@@ -548,7 +548,7 @@ TEST_CASE(log_with_a_damaged_header_is_salvaged_with_its_commits) {
 
     MUST("touch a/accept-loss");
     node_start(node);
-    expect_read(node, key_in_log(7, 0), NULL);
+    expect_read(node, key_in_log(7, 0), nullptr);
     expect_read(node, key_in_log(7, 1), "committed");
     expect_read(node, key_in_log(7, 2), "synced");
 }
@@ -612,8 +612,8 @@ DISK_TEST_CASE(node_works_without_room_for_a_journal_and_creates_it_later,
     keys_put(node, 100, "");
     disk_leave(node, 20);
     keys_expect_after_cut(node, 100, "");
-    put(node, "/99", NULL);
-    expect_read(node, "/99", NULL);
+    put(node, "/99", nullptr);
+    expect_read(node, "/99", nullptr);
     pass_time(2);
     assert_false(has_journal());
 

@@ -10,12 +10,13 @@
 
 #include <sys/socket.h>
 
-#define VALUE_MAX (16 * MIB)
-#define CHUNKED   "Transfer-Encoding: chunked\r\n"
+constexpr size_t VALUE_MAX = 16 * MIB;
+#define CHUNKED "Transfer-Encoding: chunked\r\n"
 
 static char noise[VALUE_MAX + 1]; /* Random bytes. */
 
-__attribute__((constructor)) static void noise_create(void) {
+[[gnu::constructor]]
+static void noise_create(void) {
     for (size_t i = 0; i < sizeof noise; i++)
         noise[i] = (char)random();
 }
@@ -36,7 +37,7 @@ static void expect_noise(struct response response, size_t len) {
 
 TEST_CASE(values_have_up_to_16_mib) {
     struct node *node = node_run("");
-    FILE *chunked = http_start(node, "PUT /key", CHUNKED, NULL);
+    FILE *chunked = http_start(node, "PUT /key", CHUNKED, nullptr);
 
     for (size_t at = 0; at < VALUE_MAX; at += 0x1000) {
         http_print(chunked, "1000\r\n");
@@ -49,7 +50,7 @@ TEST_CASE(values_have_up_to_16_mib) {
     assert_int_equal(upload(node, "PUT /_ready", VALUE_MAX), 403);
 
     node_restart(node);
-    expect_noise(http(node, "GET /key", "", NULL), VALUE_MAX);
+    expect_noise(http(node, "GET /key", "", nullptr), VALUE_MAX);
 }
 
 /* The responses add up to 1 GB, so the node has to wait for the client. */
@@ -63,7 +64,7 @@ TEST_CASE(unread_responses_hold_up_nobody_else) {
     for (int i = 0; i < REQUESTS; i++)
         send(fileno(greedy), request, strlen(request), MSG_DONTWAIT);
     for (int i = 0; i < REQUESTS; i++) {
-        http_send(other, "GET /x", "", NULL, 0);
+        http_send(other, "GET /x", "", nullptr, 0);
         assert_int_equal(http_receive(other, false).status, 404);
     }
     assert_in_range(node_statistic(node, "io", "rchar:"), 0, 512 * MIB);
@@ -80,8 +81,8 @@ TEST_CASE(stalled_clients_are_disconnected_after_a_minute) {
     struct node *node = node_run("");
 
     assert_int_equal(upload(node, "PUT /large", VALUE_MAX), 200);
-    FILE *reader = http_start(node, "GET /large", "", NULL);
-    FILE *slow = http_start(node, "PUT /slow", CHUNKED, NULL);
+    FILE *reader = http_start(node, "GET /large", "", nullptr);
+    FILE *slow = http_start(node, "PUT /slow", CHUNKED, nullptr);
     assert_true(http_has_input(reader, PATIENCE_MS));
     for (size_t i = 0; i < COUNT(stalled); i++) {
         stalled[i] = http_connect(node);
@@ -89,9 +90,9 @@ TEST_CASE(stalled_clients_are_disconnected_after_a_minute) {
     }
 
     /* A clock that steps back must not make a short pause look endless. */
-    http_expect(node, "GET /_health", "", NULL, 200);
+    http_expect(node, "GET /_health", "", nullptr, 200);
     node_fault(node, "backward-clock", true);
-    http_expect(node, "GET /_health", "", NULL, 200);
+    http_expect(node, "GET /_health", "", nullptr, 200);
 
     pass_time(45);
     for (size_t i = 0; i < COUNT(stalled); i++)
@@ -109,7 +110,7 @@ TEST_CASE(stalled_clients_are_disconnected_after_a_minute) {
     /* The limit is on a pause, not on the time that a request takes. */
     http_print(slow, "0\r\n\r\n");
     assert_int_equal(http_receive(slow, false).status, 200);
-    expect_read(node, "/key", NULL);
+    expect_read(node, "/key", nullptr);
 }
 
 /* These uploads need more memory than a node may use, so the last one waits. */
@@ -121,26 +122,27 @@ TEST_CASE(upload_may_wait_for_its_turn_while_other_requests_pass) {
 
     assert_int_equal(upload(node, "PUT /large", MIB), 200);
     for (FILE **u = uploads; u <= last; u++) {
-        *u = http_start(node, "PUT /key", "Content-Length: 16777216\r\n", NULL);
+        *u = http_start(node, "PUT /key", "Content-Length: 16777216\r\n",
+                        nullptr);
         assert_true(http_write(*u, noise, sent));
     }
     assert_int_equal(upload(node, "PUT /small", 65536), 200);
-    expect_noise(http(node, "GET /small", "", NULL), 65536);
-    expect_noise(http(node, "GET /large", "", NULL), MIB);
+    expect_noise(http(node, "GET /small", "", nullptr), 65536);
+    expect_noise(http(node, "GET /large", "", nullptr), MIB);
 
     pass_time(30);
     for (FILE **u = uploads; u < last; u++)
         fclose(*u);
     assert_true(http_write(*last, noise + sent, VALUE_MAX - sent));
     assert_int_equal(http_receive(*last, false).status, 200);
-    expect_noise(http(node, "GET /key", "", NULL), VALUE_MAX);
+    expect_noise(http(node, "GET /key", "", nullptr), VALUE_MAX);
 }
 
 /* ---- Slow clients */
 
 /* Uploads and downloads each have a budget of 424 MiB. A value gets in while
  * any room is left. So this many of the largest values get into each. */
-#define BUDGET_VALUES 27
+constexpr int BUDGET_VALUES = 27;
 
 #define NO_BUFFERS "large values fill this node's buffers; retry later\n"
 
@@ -157,7 +159,7 @@ static struct node *node_run_with_values(int count) {
 
 /* Return a client that has asked for one of those values, and reads nothing. */
 static FILE *reader_begin(const struct node *node, int number) {
-    return http_start(node, text("GET /large%d", number), "", NULL);
+    return http_start(node, text("GET /large%d", number), "", nullptr);
 }
 
 /* Begin a reader of each of the first `count` values. Return once downloads
@@ -168,7 +170,7 @@ static void readers_fill_memory(const struct node *node, FILE **readers,
         readers[i] = reader_begin(node, i);
         if (i < BUDGET_VALUES)
             assert_true(http_has_input(readers[i], PATIENCE_MS));
-        http_expect(node, "GET /_health", "", NULL, 200);
+        http_expect(node, "GET /_health", "", nullptr, 200);
     }
 }
 
@@ -176,9 +178,9 @@ static void readers_fill_memory(const struct node *node, FILE **readers,
 static FILE *upload_begin(const struct node *node, enum transfer kind) {
     if (kind == UPLOAD)
         return http_start(node, "PUT /key", "Content-Length: 16777216\r\n",
-                          NULL);
+                          nullptr);
 
-    FILE *client = http_start(node, "PUT /key", CHUNKED, NULL);
+    FILE *client = http_start(node, "PUT /key", CHUNKED, nullptr);
     http_print(client, "1000000\r\n");
     return client;
 }
@@ -188,7 +190,7 @@ static void uploads_begin(const struct node *node, FILE **uploads,
                           size_t count) {
     for (size_t i = 0; i < count; i++) {
         uploads[i] = upload_begin(node, UPLOAD);
-        http_expect(node, "GET /_health", "", NULL, 200);
+        http_expect(node, "GET /_health", "", nullptr, 200);
     }
 }
 
@@ -225,7 +227,7 @@ TEST_CASE(twenty_five_slow_transfers_hold_up_nobody) {
                 clients[i] = upload_begin(node, kinds[i]);
         }
         assert_int_equal(upload(node, "PUT /other", MIB), 200);
-        expect_noise(http(node, "GET /other", "", NULL), MIB);
+        expect_noise(http(node, "GET /other", "", nullptr), MIB);
         transfer_finish(clients[CLIENTS - 1], kinds[CLIENTS - 1]);
         for (int i = 0; i < CLIENTS - 1; i++)
             fclose(clients[i]);
@@ -312,7 +314,7 @@ TEST_CASE(slow_ranges_and_slow_uploads_together_hold_up_nobody) {
                                    "Range: bytes=0-9999999\r\n");
     uploads_begin(node, uploads, COUNT(uploads));
     assert_int_equal(upload(node, "PUT /other", MIB), 200);
-    expect_noise(http(node, "GET /other", "", NULL), MIB);
+    expect_noise(http(node, "GET /other", "", nullptr), MIB);
 
     clients_close(uploads, COUNT(uploads));
     clients_close(ranges, RANGES);
@@ -347,8 +349,8 @@ TEST_CASE(value_of_64_kib_passes_while_the_budgets_are_used_up) {
     uploads_begin(node, uploads, COUNT(uploads));
 
     http_expect(node, text("PUT %s", key), type, value, 200);
-    FILE *chunked =
-        http_start(node, text("PUT %s", key), text("%s" CHUNKED, type), NULL);
+    FILE *chunked = http_start(node, text("PUT %s", key),
+                               text("%s" CHUNKED, type), nullptr);
     http_print(chunked, "10000\r\n");
     assert_true(http_write(chunked, value, 64 * KIB));
     http_print(chunked, "\r\n0\r\n\r\n");
@@ -377,7 +379,7 @@ TEST_CASE(clients_that_keep_reading_do_not_lock_uploads_out) {
     for (int i = 0; node_metric(node, "keys") < READERS + 2; i++) {
         EXPECT(i < TURNS_MAX, "the upload is still waiting");
         expect_noise(http_receive(readers[i], false), VALUE_MAX);
-        http_send(readers[i], text("GET /large%d", i), "", NULL, 0);
+        http_send(readers[i], text("GET /large%d", i), "", nullptr, 0);
     }
     node_fault(node, "hanging-sync", false);
     assert_int_equal(http_finish(writer).status, 200);
@@ -409,7 +411,7 @@ TEST_CASE(waiting_upload_gets_503_if_its_client_goes_or_the_node_stops) {
         assert_int_equal(http_finish(writers[i]).status, 200);
     expect_exit(node, 0, "stopped");
     node_start(node);
-    expect_read(node, "/refused", NULL);
+    expect_read(node, "/refused", nullptr);
 }
 
 /* Let four of the largest values wait for a disk that hangs. Any further large
@@ -521,7 +523,7 @@ TEST_CASE(uploads_that_are_abandoned_while_they_wait_are_dropped) {
     uploads_begin(node, uploads, COUNT(uploads));
     for (int i = 0; i < 600; i++) {
         fclose(upload_begin(node, UPLOAD));
-        expect_read(node, "/absent", NULL);
+        expect_read(node, "/absent", nullptr);
     }
     for (size_t i = 0; i < COUNT(uploads); i++)
         fclose(uploads[i]);
@@ -539,7 +541,7 @@ TEST_CASE(upload_gets_503_once_it_has_waited_for_a_minute) {
         assert_false(http_has_input(last, 300));
         for (size_t i = 0; i < COUNT(uploads); i++)
             http_write(uploads[i], "v", 1);
-        http_expect(node, "GET /_health", "", NULL, 200);
+        http_expect(node, "GET /_health", "", nullptr, 200);
         pass_time(35);
     }
     expect_no_buffers(last);
@@ -547,7 +549,7 @@ TEST_CASE(upload_gets_503_once_it_has_waited_for_a_minute) {
     for (size_t i = 0; i < COUNT(uploads); i++)
         fclose(uploads[i]);
     WAIT_UNTIL(node_metric(node, "buffer_bytes") == 0);
-    expect_read(node, "/last", NULL);
+    expect_read(node, "/last", nullptr);
 }
 
 /* These values are not large, but their buffers are. */
@@ -558,9 +560,9 @@ TEST_CASE(slow_uploads_of_almost_large_values_hold_up_no_read) {
     assert_int_equal(upload(node, "PUT /large", MIB), 200);
     for (size_t i = 0; i < COUNT(uploads); i++)
         uploads[i] =
-            http_start(node, "PUT /key", "Content-Length: 67400\r\n", NULL);
+            http_start(node, "PUT /key", "Content-Length: 67400\r\n", nullptr);
     assert_int_equal(node_metric(node, "buffer_bytes"), 0);
-    expect_noise(http(node, "GET /large", "", NULL), MIB);
+    expect_noise(http(node, "GET /large", "", nullptr), MIB);
     for (size_t i = 0; i < COUNT(uploads); i++)
         fclose(uploads[i]);
 }
@@ -581,7 +583,7 @@ TEST_CASE(write_that_cannot_be_synced_fails_after_five_seconds) {
     node_fault(node, "hanging-sync", false);
     node_restart(node);
     if (failure.status == 503)
-        expect_read(node, "/key", NULL);
+        expect_read(node, "/key", nullptr);
 }
 
 /* There are more reads than the table of operations has places. */
@@ -592,7 +594,7 @@ TEST_CASE(slow_write_gets_its_response_after_many_other_requests) {
     node_fault(node, "hanging-sync", true);
     FILE *writer = http_start(node, "PUT /key", "", "1");
     for (int i = 0; i < 33000; i++) {
-        http_send(reader, "GET /absent", "", NULL, 0);
+        http_send(reader, "GET /absent", "", nullptr, 0);
         assert_int_equal(http_receive(reader, false).status, 404);
     }
     node_fault(node, "hanging-sync", false);
@@ -633,15 +635,15 @@ TEST_CASE(too_many_clients_do_no_harm) {
     for (size_t i = 0; i < COUNT(clients); i++)
         clients[i] = http_start(node, text("PUT /%zu", i), "", "1");
     assert_int_equal(http_receive(clients[0], false).status, 200);
-    WAIT_UNTIL(http_status(node, "GET /_health", NULL) == 200);
-    http_send(early, "DELETE /key", "", NULL, 0);
+    WAIT_UNTIL(http_status(node, "GET /_health", nullptr) == 200);
+    http_send(early, "DELETE /key", "", nullptr, 0);
 
     /* Only a compaction can take the deleted value out of its log. */
     WAIT_UNTIL(shell("[ $(cat a/*.data | wc -c) -lt %zu ]", 9 * MIB) == 0);
 
     for (size_t i = 0; i < COUNT(clients); i++)
         fclose(clients[i]);
-    WAIT_UNTIL(http_status(node, "GET /0", NULL) == 200);
+    WAIT_UNTIL(http_status(node, "GET /0", nullptr) == 200);
 }
 
 /* Watch a node for a moment, and return whether it has hardly run. */
@@ -670,14 +672,14 @@ TEST_CASE(node_that_inherits_descriptors_takes_fewer_clients) {
     for (size_t i = 0; i < COUNT(clients); i++)
         clients[i] = http_connect(node);
     WAIT_UNTIL(is_resting(node));
-    assert_int_equal(http_status(node, "GET /key", NULL), 503);
+    assert_int_equal(http_status(node, "GET /key", nullptr), 503);
 
-    http_send(early, "DELETE /key", "", NULL, 0);
+    http_send(early, "DELETE /key", "", nullptr, 0);
     assert_int_equal(http_receive(early, false).status, 200);
     WAIT_UNTIL(shell("[ $(cat a/*.data | wc -c) -lt %zu ]", 9 * MIB) == 0);
     for (size_t i = 0; i < COUNT(clients); i++)
         fclose(clients[i]);
-    WAIT_UNTIL(http_status(node, "GET /key", NULL) == 404);
+    WAIT_UNTIL(http_status(node, "GET /key", nullptr) == 404);
     setrlimit(RLIMIT_NOFILE, &usual);
 }
 
@@ -692,11 +694,11 @@ TEST_CASE(node_takes_about_ten_thousand_connections) {
         clients[i] = http_connect(node);
     http_send(clients[PROMISED - 1], "PUT /key", "", "1", 1);
     assert_int_equal(http_receive(clients[PROMISED - 1], false).status, 200);
-    WAIT_UNTIL(http_status(node, "GET /key", NULL) == 503);
+    WAIT_UNTIL(http_status(node, "GET /key", nullptr) == 503);
 
     for (int i = CLIENTS - 1; i >= 0; i--)
         fclose(clients[i]);
-    WAIT_UNTIL(http_status(node, "GET /key", NULL) == 200);
+    WAIT_UNTIL(http_status(node, "GET /key", nullptr) == 200);
     setrlimit(RLIMIT_NOFILE, &usual);
 }
 
@@ -708,11 +710,11 @@ TEST_CASE(chunked_uploads_do_not_wait_for_each_other_forever) {
     FILE *uploads[600];
 
     for (size_t i = 0; i < COUNT(uploads); i++)
-        uploads[i] = http_start(node, "PUT /key", CHUNKED, NULL);
+        uploads[i] = http_start(node, "PUT /key", CHUNKED, nullptr);
     for (int round = 0; round < 5; round++) {
         for (size_t i = 0; i < COUNT(uploads); i++)
             http_print(uploads[i], chunk);
-        http_expect(node, "GET /_health", "", NULL, 200);
+        http_expect(node, "GET /_health", "", nullptr, 200);
     }
 
     /* Each upload ends too early, which the node sees when its turn comes. */

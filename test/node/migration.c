@@ -76,12 +76,13 @@ static void expect_migration(struct node *node) {
 }
 
 static void expect_old_keys(const struct node *node) {
-    struct response response = http_expect(node, "GET /a%2021", "", NULL, 200);
+    struct response response =
+        http_expect(node, "GET /a%2021", "", nullptr, 200);
 
     assert_string_equal(response.body, "hello");
     assert_string_equal(response_header(response, "ETag"),
                         "\"00060a0b0c0d0e01-a1a2a3a4a5a6a7a8\"");
-    expect_read(node, "/y142", NULL);
+    expect_read(node, "/y142", nullptr);
     expect_read(node, "/x", "until 2100");
 }
 
@@ -109,7 +110,7 @@ TEST_CASE(old_member_keeps_its_id_view_and_generation) {
     expect_migration(node);
     MUST(
         "cmp a/view old/view && head -n 1 a/generation | cmp - old/generation");
-    assert_string_equal(file_read("a/id", NULL), "0aaaaaaaaaaaaaaa a");
+    assert_string_equal(file_read("a/id", nullptr), "0aaaaaaaaaaaaaaa a");
 }
 
 TEST_CASE(old_directory_that_does_not_fit_the_flags_is_not_migrated) {
@@ -203,7 +204,7 @@ TEST_CASE(old_files_over_a_migrated_directory_are_refused) {
 /* ---- Interruptions */
 
 /* Kill the node at each step of its first start, and check what is left. Unless
- * `old_prefix` is NULL, that server must refuse any directory with a new log.
+ * `old_prefix` is null, that server must refuse any directory with a new log.
  * The disk has no room for a journal, which would add hundreds of steps. */
 static void migration_interrupt(struct node *node, const char *old_prefix) {
     bool is_killed = true;
@@ -215,7 +216,7 @@ static void migration_interrupt(struct node *node, const char *old_prefix) {
         test_extend();
         directory_copy("old", "a");
         is_killed = node_start_until_step(node, step);
-        if (old_prefix == NULL) {
+        if (old_prefix == nullptr) {
             expect_migration(node);
             node_kill(node);
         } else if (shell("ls a | grep -q data") == 0) {
@@ -227,11 +228,11 @@ static void migration_interrupt(struct node *node, const char *old_prefix) {
 }
 
 TEST_CASE(migration_survives_a_kill_at_any_step) {
-    migration_interrupt(old_standalone_new(), NULL);
+    migration_interrupt(old_standalone_new(), nullptr);
 }
 
 TEST_CASE(migration_of_a_member_survives_a_kill_at_any_step) {
-    migration_interrupt(old_member_new(), NULL);
+    migration_interrupt(old_member_new(), nullptr);
 }
 
 /* ---- The real old servers */
@@ -265,19 +266,19 @@ static void expect_whole_directory(struct node *node, const char *writer,
     node->prefix = writer;
     node_start(node);
     http_expect_many(node, "PUT /", "small", 300, 200);
-    http_expect_many(node, "DELETE /", NULL, 100, 200);
+    http_expect_many(node, "DELETE /", nullptr, 100, 200);
     put(node, "/large", repeated('v', MIB));
-    char *tag = response_header(http(node, "GET /299", "", NULL), "ETag");
-    char *version = http(node, "GET /", "", NULL).body;
+    char *tag = response_header(http(node, "GET /299", "", nullptr), "ETag");
+    char *version = http(node, "GET /", "", nullptr).body;
     end(node);
 
     node->prefix = reader;
     node_start(node);
-    assert_string_not_equal(http(node, "GET /", "", NULL).body, version);
-    http_expect(node, "GET /299", text("If-None-Match: %s\r\n", tag), NULL,
+    assert_string_not_equal(http(node, "GET /", "", nullptr).body, version);
+    http_expect(node, "GET /299", text("If-None-Match: %s\r\n", tag), nullptr,
                 304);
     for (int i = 0; i < 300; i++)
-        expect_read(node, text("/%d", i), i < 100 ? NULL : "small");
+        expect_read(node, text("/%d", i), i < 100 ? nullptr : "small");
     expect_read(node, "/large", repeated('v', MIB));
     node_stop(node);
     MUST("rm -r a");
@@ -329,11 +330,11 @@ TEST_CASE(saved_index_is_void_once_version_6_0_has_run) {
     node_stop(node);
     node->prefix = old_prefix;
     node_start(node);
-    put(node, "/key", NULL);
+    put(node, "/key", nullptr);
     node_stop(node);
     node->prefix = "";
     node_start(node);
-    expect_read(node, "/key", NULL);
+    expect_read(node, "/key", nullptr);
 }
 
 TEST_CASE(directories_of_version_5_10_open_whole) {

@@ -36,7 +36,7 @@ static void change(node_set joining, node_set leaving) {
         if (joining & NODE(node))
             names[node] = text("db%ld", random());
         if (leaving & NODE(node))
-            names[node] = NULL;
+            names[node] = nullptr;
     }
     nodes = (nodes | joining) & ~leaving;
     memcpy(before, replicas, sizeof before);

@@ -15,16 +15,16 @@
 
 #include <pthread.h>
 
-#define CLIENTS      8
-#define CLIENT_KEYS  32
-#define DEFAULT_CUTS 4
+constexpr int CLIENTS = 8;
+constexpr int CLIENT_KEYS = 32;
+constexpr int DEFAULT_CUTS = 4;
 
 /* A cut comes after up to so many writes, which take two laps of the
  * journal. */
-#define WRITES_MAX 8000
+constexpr int WRITES_MAX = 8000;
 
 /* The values of a key are the numbers from 1 on. */
-#define ABSENT 0
+constexpr int ABSENT = 0;
 
 struct key {
     char path[32];
@@ -77,10 +77,10 @@ static void *client_main(void *argument) {
 
     while (key_write(&client->keys[random() % CLIENT_KEYS], connection))
         write_count++;
-    if (connection != NULL)
+    if (connection != nullptr)
         fclose(connection);
     running_count--;
-    return NULL;
+    return nullptr;
 }
 
 /* Begin with keys that are all absent. */
@@ -106,7 +106,7 @@ static void load_and_cut_power(struct node *node, int writes_max) {
     write_count = 0;
     running_count = CLIENTS;
     for (int i = 0; i < CLIENTS; i++)
-        pthread_create(&clients[i].thread, NULL, client_main, &clients[i]);
+        pthread_create(&clients[i].thread, nullptr, client_main, &clients[i]);
     while (write_count < wanted_count && running_count > 0)
         sleep_ms(1);
     if (call_count++ % 3 != 0) {
@@ -116,7 +116,7 @@ static void load_and_cut_power(struct node *node, int writes_max) {
     disk_cut_power(node);
     node_fault(node, "hanging-sync", false);
     for (int i = 0; i < CLIENTS; i++)
-        pthread_join(clients[i].thread, NULL);
+        pthread_join(clients[i].thread, nullptr);
 }
 
 static bool is_value(struct response response, const struct key *key,
@@ -132,7 +132,8 @@ static bool is_value(struct response response, const struct key *key,
 
 /* A value that has been read must stay, like one that has been acknowledged. */
 static void key_check(struct key *key, const struct node *node) {
-    struct response response = http(node, text("GET %s", key->path), "", NULL);
+    struct response response =
+        http(node, text("GET %s", key->path), "", nullptr);
 
     if (is_value(response, key, key->sent))
         key->acknowledged = key->sent;
@@ -147,7 +148,8 @@ static void key_check(struct key *key, const struct node *node) {
 static int cut_count(void) {
     const char *setting = getenv("POWER_CUTS");
 
-    return setting != NULL ? (int)strtol(setting, NULL, 10) : DEFAULT_CUTS;
+    return setting != nullptr ? (int)strtol(setting, nullptr, 10)
+                              : DEFAULT_CUTS;
 }
 
 /* Cut the power during so many starts, and then start and check all keys. A
@@ -173,7 +175,7 @@ static long compaction_count(void) {
     const char *sum = "n=0; for serial in $(head -qn 1 a/*.data | cut -d ' ' "
                       "-f 5); do n=$((n + 0x$serial - 1)); done; echo $n";
 
-    return strtol(output("%s", sum), NULL, 10);
+    return strtol(output("%s", sum), nullptr, 10);
 }
 
 /* A replay takes about a step for each write since the last checkpoint. */

@@ -10,7 +10,7 @@
 #include <time.h>
 
 /* "A few seconds" for stopping, with an allowance for a busy machine. */
-#define STOP_MS 8000
+constexpr int STOP_MS = 8000;
 
 /* ---- The command line */
 
@@ -182,7 +182,7 @@ TEST_CASE(address_or_directory_that_is_unusable_is_named) {
     expect_refusal(node, "-dataPath shared", 1, "move the file id away");
     MUST("rm shared/id");
     node_start(node);
-    assert_string_equal(file_read("shared/new", NULL), "mine\n");
+    assert_string_equal(file_read("shared/new", nullptr), "mine\n");
     put(first, "/key", "1");
 }
 
@@ -234,7 +234,7 @@ DISK_TEST_CASE(directory_stays_locked_without_the_file_lock, EVERYWHERE) {
     expect_kept_out(intruder, owner);
 
     put(owner, "/garbage", repeated('v', 4 * MIB));
-    put(owner, "/garbage", NULL);
+    put(owner, "/garbage", nullptr);
     WAIT_UNTIL(node_metric(owner, "log_bytes") < MIB);
     MUST("rm a/leftover");
     intruder->port = owner->port;
@@ -296,8 +296,8 @@ TEST_CASE(process_in_another_container_is_kept_out_too) {
 
 TEST_CASE(log_tells_the_version_and_readiness_with_the_time_in_utc) {
     struct node *node = node_new("a");
-    time_t started_at = time(NULL);
-    struct tm logged = {0};
+    time_t started_at = time(nullptr);
+    struct tm logged = {};
 
     char *version = output("\"$ESTORAJE\" -version");
     assert_true(is_one_line(version));
@@ -307,16 +307,16 @@ TEST_CASE(log_tells_the_version_and_readiness_with_the_time_in_utc) {
     WAIT_UNTIL(node_logged(node, "ready") == 1);
     assert_int_equal(node_logged(node, strtok(version, "\n")), 1);
     assert_non_null(
-        strptime(file_read("a.log", NULL), "%Y-%m-%dT%H:%M:%S", &logged));
-    assert_in_range(timegm(&logged), started_at, time(NULL) + 1);
+        strptime(file_read("a.log", nullptr), "%Y-%m-%dT%H:%M:%S", &logged));
+    assert_in_range(timegm(&logged), started_at, time(nullptr) + 1);
     assert_in_range(node_metric(node, "start_time_seconds"), started_at,
-                    time(NULL) + 1);
+                    time(nullptr) + 1);
 }
 
 /* cron starts a node in another directory, where -dataPath leads elsewhere. */
 TEST_CASE(log_tells_a_new_store_from_the_usual_one) {
     struct node *node = node_run("");
-    char *path = realpath("a", NULL);
+    char *path = realpath("a", nullptr);
 
     assert_int_equal(node_logged(node, text(" %s is a new", path)), 1);
     node_restart(node);
@@ -334,7 +334,7 @@ TEST_CASE(only_debug_logs_each_request) {
     node->flags = "-debug -sync second";
     node_start(node);
     put(node, "/loud", "1");
-    expect_read(node, "/absent", NULL);
+    expect_read(node, "/absent", nullptr);
     node_stop(node);
     MUST("grep PUT a.log | grep loud | grep -w 200 | grep -Eq '[0-9] ?[mu]?s'");
     MUST("grep GET a.log | grep absent | grep -qw 404");
@@ -372,8 +372,8 @@ TEST_CASE(node_without_its_etcd_says_so_once_and_can_be_stopped) {
                        port_reserve(), node_run("")->port);
     node_spawn(node);
     WAIT_UNTIL(is_listening(node));
-    http_expect(node, "GET /_ready", "", NULL, 503);
-    http_expect(node, "GET /key", "", NULL, 503);
+    http_expect(node, "GET /_ready", "", nullptr, 503);
+    http_expect(node, "GET /key", "", nullptr, 503);
     http_expect(node, "PUT /key", "", "1", 503);
     assert_true(node_metric(node, "etcd_up") == 0);
 
@@ -417,9 +417,9 @@ TEST_CASE(stalled_clients_cannot_keep_a_node_from_stopping) {
 
     put(node, "/key", repeated('v', 16 * MIB));
     http_connect(node);
-    http_start(node, "PUT /key", "Content-Length: 12\r\n", NULL);
+    http_start(node, "PUT /key", "Content-Length: 12\r\n", nullptr);
     assert_true(
-        http_has_input(http_start(node, "GET /key", "", NULL), PATIENCE_MS));
+        http_has_input(http_start(node, "GET /key", "", nullptr), PATIENCE_MS));
     expect_stop_within(node, STOP_MS);
 }
 

@@ -9,11 +9,11 @@
 
 #include <sys/socket.h>
 
-#define VALUE_MAX (16 * MIB)
-#define CROWD     200
+constexpr size_t VALUE_MAX = 16 * MIB;
+constexpr int CROWD = 200;
 
 /* Requests and the headers of logs are far less than this. */
-#define NO_VALUE_BYTES MIB
+constexpr size_t NO_VALUE_BYTES = MIB;
 
 static char *key_of(int number) {
     return text("/large%d", number);
@@ -133,10 +133,10 @@ TEST_CASE(cold_reads_do_not_displace_a_hot_value) {
     struct node *node = node_run_with_values(1);
 
     http_expect_many(node, "PUT /cold", "1", KEYS, 200);
-    http_expect_many(node, "GET /cold", NULL, KEYS, 200);
+    http_expect_many(node, "GET /cold", nullptr, KEYS, 200);
     expect_read(node, key_of(0), large_value(0));
     size_t before = bytes_read(node);
-    http_expect_many(node, "GET /cold", NULL, KEYS, 200);
+    http_expect_many(node, "GET /cold", nullptr, KEYS, 200);
     expect_read(node, key_of(0), large_value(0));
     assert_in_range(bytes_read(node) - before, 0, NO_VALUE_BYTES);
 }
@@ -174,7 +174,7 @@ TEST_CASE(crowd_that_resumes_one_by_one_shares_its_value) {
         others[i] = reader_of_value(node, i + 1);
     for (int i = 0; i < RESUMERS; i++) {
         resumers[i] = reader_of_range(node, 0, MIB, 15 * MIB);
-        http_expect(node, "GET /_health", "", NULL, 200);
+        http_expect(node, "GET /_health", "", nullptr, 200);
     }
     assert_in_range(node_metric(node, "buffer_bytes"), 0,
                     (OTHERS + 2) * VALUE_MAX);
@@ -245,11 +245,11 @@ TEST_CASE(download_outlasts_a_delete_and_the_compaction_of_its_log) {
     struct node *node = node_run_with_values(1);
     struct reader reader = reader_of_value(node, 0);
 
-    put(node, key_of(0), NULL);
-    expect_read(node, key_of(0), NULL);
-    http_expect(node, "HEAD /large0", "", NULL, 404);
+    put(node, key_of(0), nullptr);
+    expect_read(node, key_of(0), nullptr);
+    http_expect(node, "HEAD /large0", "", nullptr, 404);
     WITHIN_MINUTES(1, node_metric(node, "log_bytes") < MIB);
-    expect_read(node, key_of(0), NULL);
+    expect_read(node, key_of(0), nullptr);
     reader_finish(reader);
 }
 
@@ -259,8 +259,8 @@ TEST_CASE(readers_before_and_after_a_compaction_share_their_value) {
     char *key = put_into_log(node, 0, 3, large_value(0));
     FILE *before = download_begin(node, key, "");
 
-    put(node, key_in_log(0, 0), NULL);
-    put(node, key_in_log(0, 1), NULL);
+    put(node, key_in_log(0, 0), nullptr);
+    put(node, key_in_log(0, 1), nullptr);
     WITHIN_MINUTES(1, node_metric(node, "log_bytes") < VALUE_MAX + MIB);
     FILE *after = download_begin(node, key, "");
     expect_values_in_memory(node, 1);
@@ -274,7 +274,7 @@ TEST_CASE(download_outlasts_the_expiry_of_its_value) {
     http_expect(node, "PUT /large0", "TTL: 100\r\n", large_value(0), 200);
     struct reader reader = reader_of_value(node, 0);
     node_fault(node, "wrong-clock", true);
-    expect_read(node, key_of(0), NULL);
+    expect_read(node, key_of(0), nullptr);
     reader_finish(reader);
 }
 
@@ -290,9 +290,9 @@ TEST_CASE(kept_value_is_judged_by_the_time_of_its_new_reader) {
     size_t before = bytes_read(node);
 
     node_fault(node, "wrong-clock", true);
-    expect_read(node, "/sooner", NULL);
-    struct response later = http(node, "GET /later", "", NULL);
-    assert_in_range(strtol(response_header(later, "TTL"), NULL, 10), 1, 880);
+    expect_read(node, "/sooner", nullptr);
+    struct response later = http(node, "GET /later", "", nullptr);
+    assert_in_range(strtol(response_header(later, "TTL"), nullptr, 10), 1, 880);
     expect_body(later, 200, large_value(1), VALUE_MAX - 1);
     assert_in_range(bytes_read(node) - before, 0, NO_VALUE_BYTES);
 }
@@ -307,19 +307,19 @@ static void expect_responses_without_reading(const struct node *node,
     size_t before = bytes_read(node);
 
     node_fault(node, "wrong-clock", true);
-    struct response head = http_expect(node, "HEAD /key", "", NULL, 200);
+    struct response head = http_expect(node, "HEAD /key", "", nullptr, 200);
     assert_string_equal(response_header(head, "Content-Length"), "16777216");
     assert_string_equal(response_header(head, "Content-Type"), "a/b; c=d");
     assert_string_equal(response_header(head, "ETag"), etag);
-    assert_in_range(strtol(response_header(head, "TTL"), NULL, 10), 1, 880);
+    assert_in_range(strtol(response_header(head, "TTL"), nullptr, 10), 1, 880);
 
-    http_expect(node, "GET /key", if_none_match, NULL, 304);
-    http_expect(node, "GET /key", "If-Match: \"x\"\r\n", NULL, 412);
-    struct response beyond =
-        http_expect(node, "GET /key", "Range: bytes=16777216-\r\n", NULL, 416);
+    http_expect(node, "GET /key", if_none_match, nullptr, 304);
+    http_expect(node, "GET /key", "If-Match: \"x\"\r\n", nullptr, 412);
+    struct response beyond = http_expect(
+        node, "GET /key", "Range: bytes=16777216-\r\n", nullptr, 416);
     assert_string_equal(response_header(beyond, "Content-Range"),
                         "bytes */16777216");
-    expect_read(node, "/expired", NULL);
+    expect_read(node, "/expired", nullptr);
     assert_in_range(bytes_read(node) - before, 0, NO_VALUE_BYTES);
     node_fault(node, "wrong-clock", false);
 }
@@ -350,14 +350,14 @@ TEST_CASE(pipelined_large_responses_arrive_whole_and_in_order) {
     struct node *node = node_run_with_values(2);
     FILE *client = http_connect(node);
 
-    http_send(client, "GET /large0", "", NULL, 0);
-    http_send(client, "HEAD /large0", "", NULL, 0);
-    http_send(client, "GET /large1", "Range: bytes=1000-\r\n", NULL, 0);
-    http_send(client, "GET /large1", "Range: bytes=5-9\r\n", NULL, 0);
-    http_send(client, "GET /large0", "", NULL, 0);
+    http_send(client, "GET /large0", "", nullptr, 0);
+    http_send(client, "HEAD /large0", "", nullptr, 0);
+    http_send(client, "GET /large1", "Range: bytes=1000-\r\n", nullptr, 0);
+    http_send(client, "GET /large1", "Range: bytes=5-9\r\n", nullptr, 0);
+    http_send(client, "GET /large0", "", nullptr, 0);
     http_send(client, "PUT /large0", "", "new", 3);
-    http_send(client, "GET /large0", "", NULL, 0);
-    http_send(client, "GET /large1", "Connection: close\r\n", NULL, 0);
+    http_send(client, "GET /large0", "", nullptr, 0);
+    http_send(client, "GET /large1", "Connection: close\r\n", nullptr, 0);
     shutdown(fileno(client), SHUT_WR);
 
     expect_body(http_receive(client, false), 200, large_value(0), VALUE_MAX);

@@ -22,7 +22,7 @@ static struct node *node_with_a_key(const char *flags) {
 
 /* Return the size of that log, unless it has zeros. */
 static size_t records_end(void) {
-    return strlen(file_read(path, NULL));
+    return strlen(file_read(path, nullptr));
 }
 
 /* ---- Recovery */
@@ -32,16 +32,16 @@ TEST_CASE(restart_keeps_etag_type_and_deletes) {
     struct response before =
         http_expect(node, "PUT /%0A%20", "Content-Type: a/b; c\r\n", "\n", 200);
 
-    put(node, "/key", NULL);
+    put(node, "/key", nullptr);
     put(node, "/empty", "");
     node_restart(node);
 
-    struct response after = http(node, "GET /%0A%20", "", NULL);
+    struct response after = http(node, "GET /%0A%20", "", nullptr);
     assert_string_equal(after.body, "\n");
     assert_string_equal(response_header(after, "Content-Type"), "a/b; c");
     assert_string_equal(response_header(after, "ETag"),
                         response_header(before, "ETag"));
-    expect_read(node, "/key", NULL);
+    expect_read(node, "/key", nullptr);
     expect_read(node, "/empty", "");
 }
 
@@ -58,7 +58,7 @@ TEST_CASE(torn_write_is_discarded) {
 
     directory_copy("a", "before");
     put(node, "/key", "torn-value");
-    const char *record = file_read(path, NULL) + start;
+    const char *record = file_read(path, nullptr) + start;
 
     for (size_t i = 0; i < COUNT(tears); i++) {
         node_kill(node);
@@ -85,7 +85,7 @@ TEST_CASE(torn_write_is_discarded) {
 TEST_CASE(record_behind_a_hole_never_comes_back) {
     const char *value = repeated('v', 40000);
     struct node *node = node_with_a_key("-sync second");
-    char *before = file_read(path, NULL);
+    char *before = file_read(path, nullptr);
 
     node_fault(node, "hanging-sync", true);
     put(node, "/key", value);
@@ -108,12 +108,12 @@ TEST_CASE(record_behind_a_hole_never_comes_back) {
 TEST_CASE(unset_clock_neither_expires_nor_revives_keys) {
     struct node *node = node_with_a_key("");
 
-    put(node, "/key", NULL);
+    put(node, "/key", nullptr);
     http_expect(node, "PUT /expiring", "TTL: 3600\r\n", "1", 200);
     node_fault(node, "unset-clock", true);
     node_restart(node);
     for (int i = 0; i < 3; i++) {
-        expect_read(node, "/key", NULL);
+        expect_read(node, "/key", nullptr);
         pass_time(25);
         expect_read(node, "/expiring", "1");
     }
@@ -165,7 +165,7 @@ static struct node *node_with_saved_index(void) {
     put(node, key_in_log(7, 0), "compacted");
     WAIT_UNTIL(node_metric(node, "log_bytes") < MIB);
     put(node, key_in_log(7, 1), "unread");
-    put(node, key_in_log(7, 1), NULL);
+    put(node, key_in_log(7, 1), nullptr);
     http_expect(node, text("PUT %s", key_in_log(7, 2)),
                 "TTL: 3600\r\nContent-Type: a/b c\r\n", repeated('v', 100000),
                 200);
@@ -175,12 +175,12 @@ static struct node *node_with_saved_index(void) {
 
 static void expect_saved_keys(const struct node *node) {
     struct response head =
-        http_expect(node, text("HEAD %s", key_in_log(7, 2)), "", NULL, 200);
+        http_expect(node, text("HEAD %s", key_in_log(7, 2)), "", nullptr, 200);
 
     assert_string_equal(response_header(head, "Content-Type"), "a/b c");
     assert_non_null(response_header(head, "TTL"));
     expect_read(node, key_in_log(7, 0), "compacted");
-    expect_read(node, key_in_log(7, 1), NULL);
+    expect_read(node, key_in_log(7, 1), nullptr);
     expect_read(node, key_in_log(7, 2), repeated('v', 100000));
 }
 
@@ -191,7 +191,7 @@ TEST_CASE(only_the_first_start_after_a_stop_leaves_the_values_alone) {
     assert_int_equal(node_logged(node, "took 32 of 32 logs from the saved"), 1);
     MUST("test ! -e " INDEX);
     expect_saved_keys(node);
-    char *listing = http(node, "GET /?list&sizes", "", NULL).body;
+    char *listing = http(node, "GET /?list&sizes", "", nullptr).body;
     double live_bytes = node_metric(node, "live_bytes");
 
     node_kill(node);
@@ -253,7 +253,7 @@ TEST_CASE(stop_succeeds_although_the_saved_index_cannot_be_written) {
     http_expect_many(node, "PUT /key", "1", 1000, 200);
     node_stop(node);
     node_start(node);
-    http_expect_many(node, "GET /key", NULL, 1000, 200);
+    http_expect_many(node, "GET /key", nullptr, 1000, 200);
 }
 
 /* ---- Corruption */
@@ -282,7 +282,7 @@ TEST_CASE(damage_at_the_start_of_a_long_log_is_noticed) {
     node_fault(node, "traced-reads", true);
     node_spawn(node);
     expect_exit(node, 1, "is corrupt at offset");
-    assert_in_range(occurrences(file_read("a.trace", NULL), "r"), 1, 1000);
+    assert_in_range(occurrences(file_read("a.trace", nullptr), "r"), 1, 1000);
 }
 
 /* A misdirected write puts the key's old record in the place of the new one.
@@ -309,7 +309,7 @@ TEST_CASE(damage_under_a_running_node_is_never_served) {
             record_misplace();
         if (damage == 2)
             MUST("truncate -s %zu %s", records_end() - 5, path);
-        http_expect(node, "GET /key", "", NULL, 0);
+        http_expect(node, "GET /key", "", nullptr, 0);
         expect_exit(node, 1, path);
         MUST("test -e %s && rm -r a", path);
     }
@@ -326,8 +326,8 @@ TEST_CASE(damaged_log_is_refused_until_the_loss_is_accepted) {
         {"sed -i s/new-value/new-vague/", "old-value", 100},
         {"truncate -s $((end - 20))", "old-value", 100},
         {"truncate -s $start $log; truncate -s $end", "old-value", 100},
-        {"rm", NULL, 80},
-        {": >", NULL, 80}};
+        {"rm", nullptr, 80},
+        {": >", nullptr, 80}};
     struct node *node = node_with_a_key("");
 
     http_expect_many(node, "PUT /other", "1", 100, 200);
@@ -349,7 +349,7 @@ TEST_CASE(damaged_log_is_refused_until_the_loss_is_accepted) {
         node_start(node);
         node_restart(node);
         expect_read(node, "/key", cases[i].value);
-        char *statuses = http_many(node, "GET /other", "", NULL, 100);
+        char *statuses = http_many(node, "GET /other", "", nullptr, 100);
         assert_in_range(occurrences(statuses, "200"), cases[i].others, 100);
     }
 }
@@ -402,7 +402,7 @@ TEST_CASE(bad_bit_costs_only_its_record) {
 
     node_stop(node);
     directory_copy("a", "intact");
-    const char *records = file_read(path, NULL) + HEADER;
+    const char *records = file_read(path, nullptr) + HEADER;
 
     for (size_t i = 0; i < COUNT(parts); i++) {
         for (size_t j = 0; j < COUNT(parts[i].flips); j++) {
@@ -552,7 +552,7 @@ static char *thin_disk_create(struct node *node, const char *mkfs) {
     return text("nsenter -t %d -m -w sh -c", (int)pid);
 }
 
-#define BLOCK_BYTES 4096
+constexpr int BLOCK_BYTES = 4096;
 
 /* Write a value whose record ends with a block, and that is too large for the
  * journal. Return that value. ext4 would scatter a smaller file, and become
@@ -611,7 +611,7 @@ static void expect_sound_logs_after_failed_syncs(const char *mkfs) {
             MUST("%s " REMOUNT, on_disk);
             node_start(node);
         }
-        char *value = http_expect(node, "GET /key", "", NULL, 200).body;
+        char *value = http_expect(node, "GET /key", "", nullptr, 200).body;
         assert_true(strcmp(value, recent) == 0 || strlen(value) == 100000);
         char *last = put_whole_blocks(node, 'l');
         node_stop(node);
@@ -766,11 +766,12 @@ TEST_CASE(each_sync_uses_f_fullfsync_where_that_is_defined) {
     WAIT_UNTIL(is_listening(node));
     node_stop(node);
 
-    char *trace = file_read("a.trace", NULL);
+    char *trace = file_read("a.trace", nullptr);
     assert_int_equal(occurrences(trace, "F_FULLFSYNC "),
                      occurrences(trace, "\n"));
     for (size_t i = 0; i < COUNT(paths); i++)
-        EXPECT(strstr(trace, paths[i]) != NULL, "%s is not synced", paths[i]);
+        EXPECT(strstr(trace, paths[i]) != nullptr, "%s is not synced",
+               paths[i]);
 }
 
 /* By default, SIGXFSZ would end the process without a word. */
@@ -879,7 +880,7 @@ DISK_TEST_CASE(logs_that_are_copied_under_a_node_are_left_alone,
             MUST("diff -r %s old a/", source == CRASHED ? "" : "-x *.journal");
 
             node_start(node);
-            http_expect_many(node, "GET /key", NULL, 300, 200);
+            http_expect_many(node, "GET /key", nullptr, 300, 200);
         }
     }
 }
@@ -901,7 +902,7 @@ DISK_TEST_CASE(housekeeping_spares_a_replaced_log, EVERYWHERE) {
         MUST("{ cat %s && seq 1000; } >longer && cp longer %s", path, path);
 
         if (round == COMPACTS)
-            http_status(node, "DELETE /key", NULL);
+            http_status(node, "DELETE /key", nullptr);
         if (round == TRIMS)
             http_status(node, "PUT /other", repeated('v', 16 * MIB));
         if (round == STOPS)

@@ -9,14 +9,14 @@
 
 #include <sys/wait.h>
 
-#define OPENING       "start a b c"
-#define EPISODES      14 /* In one story. */
-#define COMMANDS_MAX  (8 * EPISODES)
-#define COMMAND_BYTES 48
+#define OPENING "start a b c"
+constexpr int EPISODES = 14; /* In one story. */
+constexpr int COMMANDS_MAX = 8 * EPISODES;
+constexpr int COMMAND_BYTES = 48;
 
 /* If a counterexample has more commands, we look for a shorter one. */
-#define SHORT_COUNT   8
-#define FURTHER_TRIES 3000
+constexpr int SHORT_COUNT = 8;
+constexpr int FURTHER_TRIES = 3000;
 
 struct story {
     char commands[COMMANDS_MAX][COMMAND_BYTES];
@@ -68,7 +68,7 @@ static int roll(int limit) {
 /* Print the text that begins at `at`, with its choices made. It ends before a
  * "|" or a "}". */
 static void expand(FILE *out, const char *at) {
-    for (; strchr("|}", *at) == NULL; at++) {
+    for (; strchr("|}", *at) == nullptr; at++) {
         const char *choices[8];
         long start = ftell(out);
         int count = 0;
@@ -79,7 +79,7 @@ static void expand(FILE *out, const char *at) {
         case 'C': fputc(nodes[2], out); break;
         case 'N': fputc('a' + (int)strlen(nodes), out); break;
         case 'O':
-            for (char name = 'a'; strchr(nodes, name) != NULL; name++)
+            for (char name = 'a'; strchr(nodes, name) != nullptr; name++)
                 if (name != nodes[0])
                     fprintf(out, ftell(out) > start ? " %c" : "%c", name);
             break;
@@ -114,8 +114,8 @@ static void invent(struct story *story) {
         const char *episode = roll(3) == 0 ? chosen[roll(fault_count)]
                                            : requests[roll(COUNT(requests))];
         int count = (int)strlen(nodes);
-        bool adds_node = strchr(episode, 'N') != NULL;
-        bool wipes = strstr(episode, "wipe") != NULL;
+        bool adds_node = strchr(episode, 'N') != nullptr;
+        bool wipes = strstr(episode, "wipe") != nullptr;
 
         /* An episode usually has the same A, B and C as the last one. */
         if (roll(3) == 0) {
@@ -137,7 +137,7 @@ static void invent(struct story *story) {
     fclose(out);
 
     story->count = 0;
-    for (char *c = strtok(text, ";"); c != NULL; c = strtok(NULL, ";"))
+    for (char *c = strtok(text, ";"); c != nullptr; c = strtok(nullptr, ";"))
         strcpy(story->commands[story->count++], c);
 }
 
@@ -150,9 +150,9 @@ static void for_each_command(const struct story *story,
         const char *command = story->commands[i], *mark = strchr(command, '#');
         char text[COMMAND_BYTES + 8];
 
-        if (mark != NULL)
+        if (mark != nullptr)
             sprintf(text, "put x=%d%s", ++value, mark + 1);
-        visit(mark != NULL ? text : command);
+        visit(mark != nullptr ? text : command);
     }
 }
 
@@ -185,11 +185,11 @@ static bool simplify(struct story *story, int index, enum change change) {
                 (size_t)(story->count - index) * COMMAND_BYTES);
         return true;
     case AWAIT_RESPONSE:
-        if (ampersand != NULL)
+        if (ampersand != nullptr)
             *ampersand = '\0';
-        return ampersand != NULL;
+        return ampersand != nullptr;
     default:
-        if (at == NULL || at[strlen(" at ")] <= name)
+        if (at == nullptr || at[strlen(" at ")] <= name)
             return false;
         at[strlen(" at ")] = name;
         return true;
@@ -241,7 +241,7 @@ void *counterexample_search(void *deadline) {
     bool has_found = goes_wrong(&best);
     for (long count = 1; !has_found; count++) {
         has_found = find(&best);
-        if (!has_found && time(NULL) >= *(time_t *)deadline) {
+        if (!has_found && time(nullptr) >= *(time_t *)deadline) {
             fprintf(stderr, "None of %ld stories went wrong.\n", count);
             exit(0);
         }

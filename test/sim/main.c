@@ -52,7 +52,7 @@ static void choose_settings(bool is_calm) {
 }
 
 /* This fiber directs a run. A check that fails ends the process. */
-static void *direct(void *unused) {
+static void *direct(void *) {
     bool is_calm = one_in(4);
 
     choose_settings(is_calm);
@@ -96,7 +96,7 @@ static void *direct(void *unused) {
     operator_check_scrubbing();
     operator_check_records();
     _exit(0);
-    return unused;
+    return nullptr;
 }
 
 /* Do the run of `seed` in a new process, and return true if it has passed. A
@@ -107,7 +107,7 @@ static bool run(void) {
     if (fork() == 0) {
         setrlimit(RLIMIT_CPU, &(struct rlimit){10, 11});
         random_state = (uint64_t)seed * 0x2545f4914f6cdd1d;
-        fiber_spawn(OUTSIDE, direct, NULL);
+        fiber_spawn(OUTSIDE, direct, nullptr);
         fibers_run();
     }
     wait(&status);
@@ -144,7 +144,7 @@ static struct counter {
     long total;
 } *counters;
 
-#define COUNTERS_MAX 100
+constexpr int COUNTERS_MAX = 100;
 
 /* Count an event, so that the report shows what the runs have covered. */
 void count_if(bool has_happened, const char *name) {
@@ -152,7 +152,7 @@ void count_if(bool has_happened, const char *name) {
 
     if (!has_happened)
         return;
-    while (c->name != NULL && !is(c->name, name))
+    while (c->name != nullptr && !is(c->name, name))
         c++;
     c->name = name;
     c->total++;
@@ -160,36 +160,36 @@ void count_if(bool has_happened, const char *name) {
 
 static long setting(const char *name, long otherwise) {
     const char *text = getenv(name);
-    return text != NULL && text[0] != '\0' ? atol(text) : otherwise;
+    return text != nullptr && text[0] != '\0' ? atol(text) : otherwise;
 }
 
 static void *shared_memory(size_t bytes) {
-    return mmap(NULL, bytes, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS,
-                -1, 0);
+    return mmap(nullptr, bytes, PROT_READ | PROT_WRITE,
+                MAP_SHARED | MAP_ANONYMOUS, -1, 0);
 }
 
 int main(int argc, char **argv) {
-    long duration = setting("DURATION", 0), began_at = time(NULL);
+    long duration = setting("DURATION", 0), began_at = time(nullptr);
     long runs = setting("RUNS", duration > 0 ? INT32_MAX : 1000);
     long passed = 0, failed = 0;
 
     if (argc != 2)
         errx(2, "usage: sim SERVER.so");
-    setvbuf(stdout, NULL, _IOLBF, 0);
+    setvbuf(stdout, nullptr, _IOLBF, 0);
     FOR_EACH_MACHINE(m)
         server_load(m, argv[1]);
     counters = shared_memory(COUNTERS_MAX * sizeof *counters);
     culprit = shared_memory(sizeof *culprit);
-    if (getenv("SEARCH") != NULL)
+    if (getenv("SEARCH") != nullptr)
         story_search(began_at + setting("SEARCH", 0));
-    if (getenv("STORY") != NULL)
+    if (getenv("STORY") != nullptr)
         story_main(getenv("STORY"), setting("HAS_BUG", 0) != 0);
     seed = setting("SEED", 0);
     if (seed != 0)
         return !run_with_trace();
 
     for (seed = setting("FIRST", 1); passed + failed < runs; seed++) {
-        bool is_late = duration > 0 && time(NULL) >= began_at + duration;
+        bool is_late = duration > 0 && time(nullptr) >= began_at + duration;
 
         if (is_late || failed >= setting("FAILURES", 10))
             break;
@@ -201,7 +201,7 @@ int main(int argc, char **argv) {
 
     /* The counts would push the report of a failure off the screen. */
     FILE *sorted = popen("sort -k 2", "w");
-    for (struct counter *c = counters; c->name != NULL && failed == 0; c++)
+    for (struct counter *c = counters; c->name != nullptr && failed == 0; c++)
         fprintf(sorted, "%10ld %s\n", c->total, c->name);
     pclose(sorted);
     if (failed > 0)

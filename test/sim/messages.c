@@ -20,7 +20,7 @@ static struct letter *letters; /* All that have been sent, the newest first. */
 /* Return a message's record. A HAVE gets that of the last message before it
  * which had a record with its version. */
 static const char *record_text(const struct letter *letter) {
-    for (const struct letter *l = letter; l != NULL; l = l->next)
+    for (const struct letter *l = letter; l != nullptr; l = l->next)
         if (l->record[0] != '\0' && is_same(l->version, letter->version))
             return l->record;
     return "none";
@@ -100,7 +100,7 @@ static void *watch(void *letter) {
     sleep_for(settings.network_delay + 1);
     if (!l->has_arrived)
         draw(l, l->to->state == RUNNING ? " held back" : " lost");
-    return NULL;
+    return nullptr;
 }
 
 static void letter_trace(const struct letter *l) {
@@ -130,7 +130,7 @@ void letter_on_send(int fd, struct letter letter) {
     l->sent_at = now;
 
     /* A replica does not know what its reply is for, but we saw the request. */
-    for (const struct letter *old = letters; old != NULL; old = old->next)
+    for (const struct letter *old = letters; old != nullptr; old = old->next)
         if (old->op_id == l->op_id && old->is_repair)
             l->is_repair = true;
     l->next = letters;
@@ -148,14 +148,14 @@ void letter_on_send(int fd, struct letter letter) {
 /* A stream keeps its order, so the oldest message in it has arrived. */
 void letter_on_arrival(int fd) {
     const struct socket *sender = socket_other_end(descriptor_get(fd)->socket);
-    struct letter *l = NULL;
+    struct letter *l = nullptr;
 
-    for (struct letter *old = letters; old != NULL; old = old->next)
+    for (struct letter *old = letters; old != nullptr; old = old->next)
         if (old->socket == sender && !old->has_arrived)
             l = old;
 
     /* A mutant may accept a message whose key has been changed on its way. */
-    if (l == NULL)
+    if (l == nullptr)
         return;
     l->has_arrived = true;
     letter_trace(l);

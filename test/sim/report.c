@@ -3,7 +3,7 @@
  */
 #include "sim.h"
 
-#define REQUESTS_SHOWN 8
+constexpr int REQUESTS_SHOWN = 8;
 
 struct culprit *culprit;
 
@@ -34,7 +34,7 @@ static void print_request(const struct operation *op) {
         printf(", without a response");
     else
         printf(" to %7.4f  %d", seconds(op->ended_at), op->status);
-    if (op->found != NULL)
+    if (op->found != nullptr)
         printf(", the value of #%d", op->found->id);
     if (op->etag[0] != '\0')
         printf(", %s", version_text(version_parse(op->etag)));
@@ -81,7 +81,7 @@ static void print_node(const struct machine *m, int key) {
 }
 
 /* Print why a check has failed, and end the run. `op` is the request that has
- * gone wrong, or NULL. `key` may be NO_KEY. */
+ * gone wrong, or null. `key` may be NO_KEY. */
 void report(int key, const struct operation *op, const char *format, ...) {
     char text[1024];
     va_list args;
@@ -95,17 +95,18 @@ void report(int key, const struct operation *op, const char *format, ...) {
     }
 
     printf("SEED=%ld: ", seed);
-    if (op != NULL)
+    if (op != nullptr)
         printf("#%d, the %s of %s at %c, ", op->id, method_names[op->method],
                key_names[key], op->node);
     print_line("%s", text);
     if (key != NO_KEY)
-        print_requests(key, op != NULL && op->status != 0 ? op->ended_at : now);
+        print_requests(key,
+                       op != nullptr && op->status != 0 ? op->ended_at : now);
     print_line("The nodes at %.4f:", seconds(now));
     FOR_EACH_MACHINE(m)
         if (m->state != UNUSED)
             print_node(m, key);
-    *culprit = (struct culprit){key, op != NULL ? op->id : 0};
+    *culprit = (struct culprit){key, op != nullptr ? op->id : 0};
     _exit(CHECK_FAILED);
 }
 

@@ -114,7 +114,7 @@ bool node_is_settled(const struct node *node, int node_count) {
     char *status = json_get(node, "/_cluster_status");
 
     EXPECT(process_is_running(node->pid), "node %s has exited", node->name);
-    return strstr(status, "\"moving\":false") != NULL &&
+    return strstr(status, "\"moving\":false") != nullptr &&
            occurrences(status, "\"status\":") == node_count &&
            occurrences(status, "\"reachable\":true") == node_count &&
            is_ready(node);
@@ -147,7 +147,7 @@ void cluster_start(const char *names) {
 int remove_node(const struct node *asked, const char *name) {
     char *line = text("DELETE /_nodes/delete/%s", name);
 
-    return http_status(asked, line, NULL);
+    return http_status(asked, line, nullptr);
 }
 
 void cluster_signal(const char *names, int signal_number) {
@@ -164,9 +164,9 @@ void cluster_kill(const char *names) {
 /* ---- Looking at a node */
 
 bool is_unready_with(const struct node *node, const char *part) {
-    struct response response = http(node, "GET /_ready", "", NULL);
+    struct response response = http(node, "GET /_ready", "", nullptr);
 
-    return response.status == 503 && strstr(response.body, part) != NULL;
+    return response.status == 503 && strstr(response.body, part) != nullptr;
 }
 
 /* Like is_unready_with(), but fail the test if etcd no longer has `view`. */
@@ -190,7 +190,7 @@ void expect_kept_waiting(const char *names, const char *reason) {
     for (const char *name = names; *name != '\0'; name++) {
         const struct node *node = node_named(*name);
 
-        http_expect(node, "GET /key", "", NULL, 503);
+        http_expect(node, "GET /key", "", nullptr, 503);
         assert_int_equal(node_logged(node, "etcdctl put"), 0);
         MUST("test ! -e %s/view", node->name);
     }
@@ -198,7 +198,7 @@ void expect_kept_waiting(const char *names, const char *reason) {
 }
 
 char *json_get(const struct node *asked, const char *path) {
-    char *json = http(asked, text("GET %s", path), "", NULL).body;
+    char *json = http(asked, text("GET %s", path), "", nullptr).body;
     char *end = json;
 
     for (const char *next = json; *next != '\0'; next++) {
@@ -210,7 +210,7 @@ char *json_get(const struct node *asked, const char *path) {
 }
 
 bool status_has(const struct node *asked, const char *part) {
-    return strstr(json_get(asked, "/_cluster_status"), part) != NULL;
+    return strstr(json_get(asked, "/_cluster_status"), part) != nullptr;
 }
 
 bool knows(const struct node *asked, const struct node *other) {
@@ -236,7 +236,7 @@ static size_t replicas_among(const struct node *asked, const char *key,
     size_t count = 0;
 
     for (const char *name = names; *name != '\0'; name++) {
-        if (strstr(replicas, text("\"name\":\"%c\"", *name)) != NULL)
+        if (strstr(replicas, text("\"name\":\"%c\"", *name)) != nullptr)
             count++;
     }
     return count;
@@ -253,7 +253,7 @@ char *key_placed(const char *with, const char *without) {
             return key;
     }
     fail_msg("no key is on \"%s\" and not on \"%s\"", with, without);
-    return NULL;
+    return nullptr;
 }
 
 /* ---- Batches */
@@ -288,7 +288,7 @@ void batch_put(const struct node *node, struct batch batch) {
 
 void batch_delete(const struct node *node, struct batch batch) {
     for (int i = 0; i < batch.count; i++)
-        put(node, batch_key(batch, i), NULL);
+        put(node, batch_key(batch, i), nullptr);
 }
 
 void batch_expect(const struct node *node, struct batch batch) {
@@ -297,7 +297,7 @@ void batch_expect(const struct node *node, struct batch batch) {
 
 void batch_expect_listed(const struct node *node, struct batch batch) {
     char *line = text("GET /?list&prefix=%s", batch.prefix + strlen("/"));
-    char *keys = http_expect(node, line, "", NULL, 200).body;
+    char *keys = http_expect(node, line, "", nullptr, 200).body;
 
     assert_int_equal(occurrences(keys, "\n"), batch.count);
     for (int i = 0; i < batch.count; i++)
@@ -316,13 +316,13 @@ void batch_await(const struct node *node, struct batch batch) {
 
 /* ---- Load */
 
-#define PROGRESS 16 /* The number of writes in load_progress(). */
-#define PACE_MS  5
+constexpr int PROGRESS = 16; /* The number of writes in load_progress(). */
+constexpr int PACE_MS = 5;
 
 /* The contract allows pauses of 0.5 s and 1 s, and ends a request after 5 s.
  * The tests share two cores and one disk, so each request gets this much more.
  * A request that waits for a timeout of two seconds is still too slow. */
-#define BUSY_MACHINE_MS 900
+constexpr int BUSY_MACHINE_MS = 900;
 
 static const int64_t pause_limits_ms[] = {
     [SEAMLESS] = 500, [MOVING] = 1000, [SLOW] = PATIENCE_MS,
@@ -330,7 +330,7 @@ static const int64_t pause_limits_ms[] = {
 };
 
 /* The values of a key are the numbers from 1 on. */
-#define ABSENT 0
+constexpr int ABSENT = 0;
 
 struct key {
     int last_sent;
@@ -355,7 +355,7 @@ static struct load {
     int slowest_ms;
     _Atomic bool is_running;
     _Atomic int acknowledged;
-    char *_Atomic violation; /* It describes a wrong response, or is NULL. */
+    char *_Atomic violation; /* It describes a wrong response, or is null. */
 } load;
 
 static bool is_tolerated(const char *method, int status) {
@@ -399,7 +399,7 @@ static struct response key_request(const struct key *key,
 
 /* Read a key, and judge its value. */
 static void key_read(struct key *key, const struct node *node) {
-    struct response response = key_request(key, node, "GET", NULL);
+    struct response response = key_request(key, node, "GET", nullptr);
     int value = response.status == 200 ? atoi(response.body) : ABSENT;
     char *expected = value_print(value);
     bool was_sent = value > ABSENT && value <= key->last_sent &&
@@ -424,7 +424,7 @@ static void key_read(struct key *key, const struct node *node) {
 static void key_write(struct key *key, const struct node *node) {
     bool is_delete = random() % 4 == 0;
     int value = is_delete ? ABSENT : ++key->last_sent;
-    char *body = is_delete ? NULL : value_print(value);
+    char *body = is_delete ? nullptr : value_print(value);
     struct response response =
         key_request(key, node, is_delete ? "DELETE" : "PUT", body);
 
@@ -450,12 +450,12 @@ static void sigchld_block(void) {
 
     sigemptyset(&signals);
     sigaddset(&signals, SIGCHLD);
-    pthread_sigmask(SIG_BLOCK, &signals, NULL);
+    pthread_sigmask(SIG_BLOCK, &signals, nullptr);
 }
 
 /* The first read sees a loss before the write hides it, and the second read
  * sees a replica that lags. */
-static void *load_main(void *unused) {
+static void *load_main(void *) {
     bool must_be_ready = load.tolerance == SEAMLESS || load.tolerance == MOVING;
 
     sigchld_block();
@@ -471,26 +471,26 @@ static void *load_main(void *unused) {
             load.violation = text("node %s was not ready", probed->name);
         sleep_ms(PACE_MS);
     }
-    return unused;
+    return nullptr;
 }
 
 static void load_join(void) {
     if (!load.is_running)
         return;
     load.is_running = false;
-    pthread_join(load.thread, NULL);
+    pthread_join(load.thread, nullptr);
 }
 
 /* Forget the previous test. If it has failed, its client is still running. */
 static void load_reset(void) {
     load_join();
-    load = (struct load){0};
+    load = (struct load){};
 }
 
 static void load_wait_for_writes(int count) {
     load.acknowledged = 0;
-    WAIT_UNTIL(load.acknowledged >= count || load.violation != NULL);
-    EXPECT(load.violation == NULL, "%s", load.violation);
+    WAIT_UNTIL(load.acknowledged >= count || load.violation != nullptr);
+    EXPECT(load.violation == nullptr, "%s", load.violation);
 }
 
 void load_start(const char *names, enum tolerance tolerance) {
@@ -499,7 +499,8 @@ void load_start(const char *names, enum tolerance tolerance) {
     load.tolerance = tolerance;
     load.slowest_ms = 0;
     load.is_running = true;
-    assert_int_equal(pthread_create(&load.thread, NULL, load_main, NULL), 0);
+    assert_int_equal(pthread_create(&load.thread, nullptr, load_main, nullptr),
+                     0);
     load_wait_for_writes(LOAD_KEYS);
 }
 
@@ -510,7 +511,7 @@ void load_progress(void) {
 int load_stop(void) {
     load_progress();
     load_join();
-    EXPECT(load.violation == NULL, "%s", load.violation);
+    EXPECT(load.violation == nullptr, "%s", load.violation);
     return load.slowest_ms;
 }
 
@@ -518,8 +519,8 @@ void load_finish(void) {
     load_stop();
     load.tolerance = SEAMLESS;
     for (const char *name = running_names(); *name != '\0'; name++) {
-        for (int i = 0; i < LOAD_KEYS && load.violation == NULL; i++)
+        for (int i = 0; i < LOAD_KEYS && load.violation == nullptr; i++)
             key_read(&load.keys[i], node_named(*name));
     }
-    EXPECT(load.violation == NULL, "%s", load.violation);
+    EXPECT(load.violation == nullptr, "%s", load.violation);
 }

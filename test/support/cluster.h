@@ -17,7 +17,7 @@
 #include "../../ring.h"
 
 /* A request that should not succeed is watched for this long. */
-#define MOMENT_MS 1000
+constexpr int MOMENT_MS = 1000;
 
 /* ---- etcd. The programs etcd and etcdctl come from PATH. */
 
@@ -130,7 +130,7 @@ void batch_await(const struct node *node, struct batch batch);
  * the named nodes. The test always fails if the client sees an old value,
  * misses an acknowledged write or delete, or sees a write that was refused. */
 
-#define LOAD_KEYS 64
+constexpr int LOAD_KEYS = 64;
 
 /* What else the client may see. */
 enum tolerance {

@@ -79,7 +79,6 @@
 #include <signal.h>
 #include <stdarg.h>
 #include <stdatomic.h>
-#include <stdbool.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -91,17 +90,17 @@
 #include <time.h>
 #include <unistd.h>
 
-#define SLOW_SECONDS  3
-#define BYTES_PER_US  20
-#define DAMAGE_OFFSET (5 << 20)
-#define FAST_SECONDS  45
-#define F_FULLFSYNC   51 /* This is its number on macOS. */
-#define HUGE_BYTES    (100 << 20)
-#define POLL_MAX      10240
-#define SHORT_BYTES   10
-#define STALLED_BYTES (1 << 20)
-#define STARVED_US    300000
-#define WRONG_SECONDS 120
+constexpr int SLOW_SECONDS = 3;
+constexpr int BYTES_PER_US = 20;
+constexpr int DAMAGE_OFFSET = 5 << 20;
+constexpr int FAST_SECONDS = 45;
+#define F_FULLFSYNC 51 /* This is its number on macOS. */
+constexpr int HUGE_BYTES = 100 << 20;
+constexpr int POLL_MAX = 10240;
+constexpr int SHORT_BYTES = 10;
+constexpr int STALLED_BYTES = 1 << 20;
+constexpr int STARVED_US = 300000;
+constexpr int WRONG_SECONDS = 120;
 
 /* Call the function of libc that `name` replaces. */
 #define REAL(name) (__extension__(__typeof__(name) *) dlsym(RTLD_NEXT, #name))
@@ -145,9 +144,9 @@ static void kill_if_due(void) {
     static _Atomic int calls;
     const char *kill_at = getenv("KILL_AT");
 
-    if (kill_at == NULL || is_on("uncounted-steps"))
+    if (kill_at == nullptr || is_on("uncounted-steps"))
         return;
-    if (++calls == strtol(kill_at, NULL, 10))
+    if (++calls == strtol(kill_at, nullptr, 10))
         raise(SIGKILL);
 }
 
@@ -211,7 +210,7 @@ static bool is_huge_file(int fd, const char *part) {
     if (fstat(fd, &info) < 0 || info.st_size <= HUGE_BYTES)
         return false;
     descriptor_path(fd, path);
-    return strstr(path, part) != NULL;
+    return strstr(path, part) != nullptr;
 }
 
 int close(int fd) {
@@ -405,7 +404,7 @@ ssize_t pread64(int fd, void *data, size_t len, off64_t offset) {
     ssize_t count = REAL(pread64)(fd, data, len, offset);
     if (is_on("slow-read") && count > 0)
         slowly_read_bytes += (size_t)count;
-    if (unreadable == NULL || has_failed || is_spared || count <= 0)
+    if (unreadable == nullptr || has_failed || is_spared || count <= 0)
         return count;
     has_failed = memmem(data, (size_t)count, unreadable, strlen(unreadable));
     return has_failed ? failure(EIO) : count;
@@ -465,16 +464,16 @@ int getaddrinfo(const char *host, const char *port,
     const char *addresses = getenv("ADDRESSES");
     char list[256], *rest = list;
 
-    if (addresses == NULL)
+    if (addresses == nullptr)
         return REAL(getaddrinfo)(host, port, hints, result);
     snprintf(list, sizeof list, "%s", addresses);
-    while (rest != NULL) {
+    while (rest != nullptr) {
         const char *address = strsep(&rest, ",");
         int error = REAL(getaddrinfo)(address, port, hints, result);
 
         if (error != 0)
             return error;
-        while (*result != NULL)
+        while (*result != nullptr)
             result = &(*result)->ai_next;
     }
     return 0;

@@ -25,16 +25,16 @@
 #include <sys/wait.h>
 #include <time.h>
 
-#define NODE_LIMIT 64
-#define FDS_MAX    1024
-#define TESTS_MAX  64
+constexpr int NODE_LIMIT = 64;
+constexpr int FDS_MAX = 1024;
+constexpr int TESTS_MAX = 64;
 
 /* A test that takes longer has hung, and SIGALRM ends its program. */
-#define TEST_SECONDS_MAX 300
+constexpr int TEST_SECONDS_MAX = 300;
 
 /* These ports are below the ones that kernels give to outgoing connections. */
-#define PORT_FIRST 12000
-#define PORT_COUNT 20000
+constexpr int PORT_FIRST = 12000;
+constexpr int PORT_COUNT = 20000;
 
 struct test {
     void (*function)(void);
@@ -64,7 +64,7 @@ int64_t now_ms(void) {
 void sleep_ms(int64_t ms) {
     struct timespec duration = {ms / 1000, ms % 1000 * 1000000};
 
-    nanosleep(&duration, NULL);
+    nanosleep(&duration, nullptr);
 }
 
 char *text(const char *format, ...) {
@@ -94,7 +94,7 @@ char *random_text(size_t count, size_t percent) {
 const char *large_value(int number) {
     static const char *noise;
 
-    if (noise == NULL)
+    if (noise == nullptr)
         noise = random_text(16 * MIB, 100);
     return noise + number;
 }
@@ -102,13 +102,14 @@ const char *large_value(int number) {
 bool is_one_line(const char *string) {
     const char *newline = strchr(string, '\n');
 
-    return newline != NULL && newline > string && newline[1] == '\0';
+    return newline != nullptr && newline > string && newline[1] == '\0';
 }
 
 int occurrences(const char *whole, const char *part) {
     int count = 0;
 
-    for (char *at = strstr(whole, part); at != NULL; at = strstr(at + 1, part))
+    for (char *at = strstr(whole, part); at != nullptr;
+         at = strstr(at + 1, part))
         count++;
     return count;
 }
@@ -131,10 +132,10 @@ static size_t stream_copy(FILE *from, FILE *to, size_t limit) {
 char *file_read(const char *path, size_t *len) {
     char *data;
     size_t unused;
-    FILE *memory = open_memstream(&data, len != NULL ? len : &unused);
+    FILE *memory = open_memstream(&data, len != nullptr ? len : &unused);
     FILE *file = fopen(path, "r");
 
-    if (file != NULL) {
+    if (file != nullptr) {
         stream_copy(file, memory, SIZE_MAX);
         fclose(file);
     }
@@ -145,7 +146,7 @@ char *file_read(const char *path, size_t *len) {
 void file_write(const char *path, const void *data, size_t len) {
     FILE *file = fopen(path, "w");
 
-    EXPECT(file != NULL, "cannot write %s: %s", path, strerror(errno));
+    EXPECT(file != nullptr, "cannot write %s: %s", path, strerror(errno));
     assert_int_equal(fwrite(data, 1, len, file), len);
     assert_int_equal(fclose(file), 0);
 }
@@ -225,14 +226,14 @@ pid_t process_spawn(const char *command) {
         close(fd);
     signal(SIGPIPE, SIG_DFL);
     signal(SIGINT, SIG_DFL);
-    execl("/bin/sh", "sh", "-c", command, (char *)NULL);
+    execl("/bin/sh", "sh", "-c", command, (char *)nullptr);
     _exit(127);
 }
 
 /* Return the exit code, or -1 if the process is running. It remains a zombie
  * until the test ends, so that the cleaner cannot meet a reused pid. */
 static int process_exit_code(pid_t pid) {
-    siginfo_t info = {0};
+    siginfo_t info = {};
 
     waitid(P_PID, (id_t)pid, &info, WEXITED | WNOHANG | WNOWAIT);
     if (info.si_pid == 0)
@@ -264,9 +265,9 @@ struct node *node_new(const char *name) {
 void node_spawn(struct node *node) {
     const char *name = node->name;
     const char *preload = "";
-    bool has_etcd = strstr(node->flags, "-etcd") != NULL;
+    bool has_etcd = strstr(node->flags, "-etcd") != nullptr;
     const char *name_flag = has_etcd ? text("-name %s", name) : "";
-    bool has_path = strstr(node->flags, "-dataPath") != NULL;
+    bool has_path = strstr(node->flags, "-dataPath") != nullptr;
     const char *path_flag = has_path ? "" : text("-dataPath %s", name);
     char *log = text("%s.log", name);
 
@@ -274,7 +275,7 @@ void node_spawn(struct node *node) {
     if (access(log, F_OK) == 0)
         shell("cat %s >>%s.earlier.log && rm %s", log, name, log);
     if (node->can_have_faults) {
-        EXPECT(faults_library != NULL, "build/faults.so is missing");
+        EXPECT(faults_library != nullptr, "build/faults.so is missing");
 
         /* LD_PRELOAD splits at spaces, which the library's path may have. */
         if (access("faults.so", F_OK) != 0)
@@ -328,7 +329,7 @@ int node_wait(struct node *node) {
 
 void expect_exit(struct node *node, int code, const char *part) {
     assert_int_equal(node_wait(node), code);
-    EXPECT(strstr(output("tail -n 1 %s.log", node->name), part) != NULL,
+    EXPECT(strstr(output("tail -n 1 %s.log", node->name), part) != nullptr,
            "the last line of node %s lacks \"%s\"", node->name, part);
 }
 
@@ -373,11 +374,11 @@ char *old_server(const char *commit) {
 bool is_listening(const struct node *node) {
     FILE *connection = http_connect(node);
 
-    return connection != NULL && fclose(connection) == 0;
+    return connection != nullptr && fclose(connection) == 0;
 }
 
 bool is_ready(const struct node *node) {
-    struct response response = http(node, "GET /_ready", "", NULL);
+    struct response response = http(node, "GET /_ready", "", nullptr);
     bool is_ok = response.status == 200 && strcmp(response.body, "ok\n") == 0;
 
     response_free(response);
@@ -385,7 +386,7 @@ bool is_ready(const struct node *node) {
 }
 
 int node_logged(const struct node *node, const char *part) {
-    char *log = file_read(text("%s.log", node->name), NULL);
+    char *log = file_read(text("%s.log", node->name), nullptr);
     int count = occurrences(log, part);
 
     free(log);
@@ -393,22 +394,22 @@ int node_logged(const struct node *node, const char *part) {
 }
 
 double node_metric(const struct node *node, const char *name) {
-    char *page = http_expect(node, "GET /_metrics", "", NULL, 200).body;
+    char *page = http_expect(node, "GET /_metrics", "", nullptr, 200).body;
     char *label = text("\nestoraje_%s ", name);
     char *found = strstr(page, label);
 
-    EXPECT(found != NULL, "node %s has no metric %s", node->name, name);
+    EXPECT(found != nullptr, "node %s has no metric %s", node->name, name);
     return atof(found + strlen(label));
 }
 
 size_t node_statistic(const struct node *node, const char *file,
                       const char *label) {
-    char *lines = file_read(text("/proc/%d/%s", (int)node->pid, file), NULL);
+    char *lines = file_read(text("/proc/%d/%s", (int)node->pid, file), nullptr);
     char *found = strstr(lines, label);
 
-    if (lines[0] == '\0' || found == NULL)
+    if (lines[0] == '\0' || found == nullptr)
         test_skip(text("there is no %s in /proc/PID/%s", label, file));
-    return strtoul(found + strlen(label), NULL, 10);
+    return strtoul(found + strlen(label), nullptr, 10);
 }
 
 bool node_stores(const struct node *node, const char *part) {
@@ -490,7 +491,7 @@ static const struct image_type *image_type_named(const char *name) {
         if (strcmp(image_types[i].name, name) == 0)
             return &image_types[i];
     fail_msg("there is no file system named %s", name);
-    return NULL;
+    return nullptr;
 }
 
 /* Each file system keeps another part of its image for itself, and XFS needs at
@@ -528,7 +529,7 @@ void disk_leave(const struct node *node, size_t free_mib) {
     /* The node may have measured the disk halfway through that change. Once
      * its next tick is due, it measures again before it answers a request. */
     sleep_ms(LONGER_THAN_A_TICK_MS);
-    http_status(node, "GET /_health", NULL);
+    http_status(node, "GET /_health", nullptr);
 }
 
 /* ext4 frees a little when it writes a file out, so we fill the disk twice. */
@@ -549,7 +550,7 @@ void disk_use_up_inodes(const struct node *node) {
 
 /* This shuts ext4 or XFS down. With that flag, neither writes anything more. */
 #define IOC_SHUTDOWN _IOR('X', 125, uint32_t)
-#define NO_LOG_FLUSH 2
+constexpr int NO_LOG_FLUSH = 2;
 
 /* The signal comes first, so that the node does not see its disk fail. We do
  * not wait for the node's end, so the shutdown hits the syncs under way. */
@@ -592,7 +593,7 @@ bool node_start_until_step(struct node *node, int step) {
     node_spawn(node);
     node->prefix = prefix;
     WAIT_UNTIL(!process_is_running(node->pid) ||
-               http_status(node, "GET /_health", NULL) == 200);
+               http_status(node, "GET /_health", nullptr) == 200);
     bool is_killed = !process_is_running(node->pid);
     node_kill(node);
     return is_killed;
@@ -628,7 +629,8 @@ void pass_time(int seconds) {
         fflush(passed);
         for (int i = 0; i < sandbox.node_count; i++) {
             if (sandbox.nodes[i].pid != 0)
-                http_expect(&sandbox.nodes[i], "GET /_health", "", NULL, 200);
+                http_expect(&sandbox.nodes[i], "GET /_health", "", nullptr,
+                            200);
         }
         sleep_ms(STEP_MS);
     }
@@ -643,7 +645,7 @@ FILE *http_connect(const struct node *node) {
     int on = 1;
     int fd = socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0);
 
-    if (node->host != NULL)
+    if (node->host != nullptr)
         inet_pton(AF_INET, node->host, &address.sin_addr);
     setsockopt(fd, SOL_SOCKET, SO_RCVTIMEO, &patience, sizeof patience);
     setsockopt(fd, SOL_SOCKET, SO_SNDTIMEO, &patience, sizeof patience);
@@ -651,13 +653,13 @@ FILE *http_connect(const struct node *node) {
     if (connect(fd, (struct sockaddr *)&address, sizeof address) == 0)
         return fdopen(fd, "r");
     close(fd);
-    return NULL;
+    return nullptr;
 }
 
 bool http_write(FILE *connection, const void *data, size_t len) {
     size_t done = 0;
 
-    while (connection != NULL && done < len) {
+    while (connection != nullptr && done < len) {
         const char *rest = (const char *)data + done;
         ssize_t count = write(fileno(connection), rest, len - done);
         if (count < 0)
@@ -675,7 +677,7 @@ bool http_send(FILE *connection, const char *line, const char *headers,
                const void *body, size_t len) {
     char length[64] = "";
 
-    if (body != NULL)
+    if (body != nullptr)
         snprintf(length, sizeof length, "Content-Length: %zu\r\n", len);
     char *head =
         text("%s HTTP/1.1\r\nHost: test\r\n%s%s\r\n", line, length, headers);
@@ -689,7 +691,7 @@ char *response_header(struct response response, const char *name) {
 
     snprintf(label, sizeof label, "\r\n%s: ", name);
     const char *found = strcasestr(response.head, label);
-    const char *value = found != NULL ? found + strlen(label) : "";
+    const char *value = found != nullptr ? found + strlen(label) : "";
     return strndup(value, strcspn(value, "\r"));
 }
 
@@ -697,7 +699,7 @@ char *response_header(struct response response, const char *name) {
 static bool head_receive(FILE *connection, FILE *head) {
     char line[4096];
 
-    while (fgets(line, sizeof line, connection) != NULL) {
+    while (fgets(line, sizeof line, connection) != nullptr) {
         fputs(line, head);
         if (strcmp(line, "\r\n") == 0)
             return true;
@@ -709,8 +711,8 @@ static bool head_receive(FILE *connection, FILE *head) {
 static bool chunks_receive(FILE *connection, FILE *body) {
     char line[64];
 
-    while (fgets(line, sizeof line, connection) != NULL) {
-        size_t len = strtoul(line, NULL, 16);
+    while (fgets(line, sizeof line, connection) != nullptr) {
+        size_t len = strtoul(line, nullptr, 16);
         if (stream_copy(connection, body, len) < len)
             return false;
         if (fgetc(connection) != '\r' || fgetc(connection) != '\n')
@@ -728,7 +730,7 @@ static bool body_receive(FILE *connection, struct response response,
     char *length = response_header(response, "Content-Length");
     bool is_chunked = strcmp(encoding, "chunked") == 0;
     bool has_length = length[0] != '\0';
-    size_t len = strtoul(length, NULL, 10);
+    size_t len = strtoul(length, nullptr, 10);
 
     free(encoding);
     free(length);
@@ -741,11 +743,11 @@ static bool body_receive(FILE *connection, struct response response,
 }
 
 struct response http_receive(FILE *connection, bool is_head) {
-    struct response response = {0};
+    struct response response = {};
     size_t head_len;
     FILE *head = open_memstream(&response.head, &head_len);
     FILE *body = open_memstream(&response.body, &response.len);
-    bool has_head = connection != NULL && head_receive(connection, head);
+    bool has_head = connection != nullptr && head_receive(connection, head);
     int status = 0;
 
     fclose(head);
@@ -769,7 +771,8 @@ FILE *http_start(const struct node *node, const char *line, const char *headers,
                  const char *body) {
     FILE *connection = http_connect(node);
 
-    http_send(connection, line, headers, body, body != NULL ? strlen(body) : 0);
+    http_send(connection, line, headers, body,
+              body != nullptr ? strlen(body) : 0);
     return connection;
 }
 
@@ -786,7 +789,7 @@ struct response http(const struct node *node, const char *line,
     bool is_head = strncmp(line, "HEAD ", 5) == 0;
     struct response response = http_receive(connection, is_head);
 
-    if (connection != NULL)
+    if (connection != nullptr)
         fclose(connection);
     return response;
 }
@@ -822,16 +825,16 @@ struct response http_expect(const struct node *node, const char *line,
 }
 
 void put(const struct node *node, const char *key, const char *value) {
-    char *line = text("%s %s", value != NULL ? "PUT" : "DELETE", key);
+    char *line = text("%s %s", value != nullptr ? "PUT" : "DELETE", key);
 
     http_expect(node, line, "", value, 200);
 }
 
 void expect_read(const struct node *node, const char *key, const char *value) {
-    struct response got = http(node, text("GET %s", key), "", NULL);
+    struct response got = http(node, text("GET %s", key), "", nullptr);
     bool is_right = got.status == 404;
 
-    if (value != NULL)
+    if (value != nullptr)
         is_right = got.status == 200 && strcmp(got.body, value) == 0;
     EXPECT(is_right, "GET %s on %s got %d \"%.200s\"", key, node->name,
            got.status, got.body);
@@ -849,7 +852,7 @@ void expect_body(struct response response, int status, const char *bytes,
 
 FILE *download_begin(const struct node *node, const char *key,
                      const char *headers) {
-    FILE *connection = http_start(node, text("GET %s", key), headers, NULL);
+    FILE *connection = http_start(node, text("GET %s", key), headers, nullptr);
 
     EXPECT(http_has_input(connection, PATIENCE_MS), "GET %s still waits", key);
     return connection;
@@ -883,22 +886,22 @@ char *http_many(const struct node *node, const char *line, const char *options,
                 const char *body, int count) {
     const char *target = strchr(line, '/');
 
-    if (body != NULL)
+    if (body != nullptr)
         file_write("body", body, strlen(body));
     pid_t curl = process_start(
         "exec curl --no-progress-meter --fail-early -m 120 --parallel "
         "--parallel-immediate"
         " --parallel-max 32 -H Expect: -o /dev/null -w '%%{http_code}\\n' %s %s"
         " -X %.*s '%s:%d%s[0-%d]' >statuses 2>curl.log",
-        options, body != NULL ? "-T body" : "", (int)(target - line), line,
-        node->host != NULL ? node->host : "127.0.0.1", node->port, target,
+        options, body != nullptr ? "-T body" : "", (int)(target - line), line,
+        node->host != nullptr ? node->host : "127.0.0.1", node->port, target,
         count - 1);
 
     /* A flood may last longer than process_wait() would wait. */
     while (process_is_running(curl))
         sleep_ms(10);
     assert_int_equal(process_wait(curl), 0);
-    return file_read("statuses", NULL);
+    return file_read("statuses", nullptr);
 }
 
 void http_expect_many(const struct node *node, const char *line,
@@ -913,7 +916,7 @@ void http_expect_many(const struct node *node, const char *line,
 static const char *setting(const char *name, const char *fallback) {
     const char *value = getenv(name);
 
-    return value != NULL && value[0] != '\0' ? value : fallback;
+    return value != nullptr && value[0] != '\0' ? value : fallback;
 }
 
 /* The cleaner leaves the terminal's session, so that Ctrl-C does not reach it.
@@ -924,10 +927,9 @@ static const char cleaner_command[] =
     "[ -z \"$KEEP\" ] || exec echo \"The sandbox is kept in $SANDBOX\" >&2;"
     "rm -rf \"$SANDBOX\" 2>/dev/null || { sleep 1; rm -rf \"$SANDBOX\"; }'";
 
-static int sandbox_create(void **state) {
+static int sandbox_create(void **) {
     char *path = text("%s/estoraje-test-XXXXXX", setting("TMPDIR", "/tmp"));
 
-    (void)state;
     assert_non_null(mkdtemp(path));
     assert_int_equal(chdir(path), 0);
     setenv("SANDBOX", path, true);
@@ -943,12 +945,11 @@ static int sandbox_create(void **state) {
     return 0;
 }
 
-static int sandbox_destroy(void **state) {
-    (void)state;
+static int sandbox_destroy(void **) {
     if (sandbox.has_failed)
         shell("tail -v -n 60 *.log >&2");
     pclose(sandbox.cleaner);
-    while (wait(NULL) > 0)
+    while (wait(nullptr) > 0)
         continue;
     return 0;
 }
@@ -968,7 +969,8 @@ static void test_run(void **state) {
 }
 
 void test_skip(const char *reason) {
-    EXPECT(setting("NO_SKIP", NULL) == NULL, "cannot run, because %s", reason);
+    EXPECT(setting("NO_SKIP", nullptr) == nullptr, "cannot run, because %s",
+           reason);
     sandbox.has_failed = false;
     print_message("Skipped because %s.\n", reason);
     skip();
@@ -987,22 +989,22 @@ static struct CMUnitTest tests[TESTS_MAX];
 static size_t test_count;
 
 static bool has_word(const char *words, const char *word) {
-    return strstr(text(" %s ", words), text(" %s ", word)) != NULL;
+    return strstr(text(" %s ", words), text(" %s ", word)) != nullptr;
 }
 
 void test_register(const char *name, void (*function)(void),
                    const char *file_systems) {
-    const char *wanted = setting("FILE_SYSTEM", NULL);
+    const char *wanted = setting("FILE_SYSTEM", nullptr);
     const char *file_system = "tmpfs";
 
-    if (wanted != NULL) {
-        if (file_systems == NULL || !has_word(file_systems, wanted))
+    if (wanted != nullptr) {
+        if (file_systems == nullptr || !has_word(file_systems, wanted))
             return;
         file_system = wanted;
-    } else if (file_systems != NULL) {
+    } else if (file_systems != nullptr) {
         file_system = strndup(file_systems, strcspn(file_systems, " "));
     }
-    if (file_systems != NULL)
+    if (file_systems != nullptr)
         name = text("%s_on_%s", name, file_system);
 
     static struct test states[TESTS_MAX];
@@ -1018,7 +1020,7 @@ void test_register(const char *name, void (*function)(void),
 static void environment_clean(void) {
     const char *unwanted = "@(ETCD_*|ETCDCTL_*|*_PROXY|*_proxy)";
 
-    for (size_t i = 0; environ[i] != NULL;) {
+    for (size_t i = 0; environ[i] != nullptr;) {
         char *name = strndup(environ[i], strcspn(environ[i], "="));
 
         if (fnmatch(unwanted, name, FNM_EXTMATCH) == 0)
@@ -1031,9 +1033,9 @@ static void environment_clean(void) {
 
 int main(void) {
     const char *server = setting("ESTORAJE", "./estoraje");
-    char *absolute = realpath(server, NULL);
+    char *absolute = realpath(server, nullptr);
 
-    if (absolute == NULL) {
+    if (absolute == nullptr) {
         perror(server);
         return 1;
     }
@@ -1047,8 +1049,8 @@ int main(void) {
         return 0;
     environment_clean();
     setenv("ESTORAJE", absolute, true);
-    checkout = realpath(".", NULL);
-    faults_library = realpath("build/faults.so", NULL);
+    checkout = realpath(".", nullptr);
+    faults_library = realpath("build/faults.so", nullptr);
 
     /* A sanitizer must not exit with a code that the server uses. */
     setenv("ASAN_OPTIONS", "exitcode=99:verify_asan_link_order=0", false);
@@ -1056,10 +1058,10 @@ int main(void) {
     setenv("TSAN_OPTIONS", "exitcode=99:halt_on_error=1", false);
     signal(SIGPIPE, SIG_IGN);
     srandom((unsigned)getpid());
-    setvbuf(stdout, NULL, _IOLBF, 0);
+    setvbuf(stdout, nullptr, _IOLBF, 0);
 
     cmocka_set_test_filter(setting("ONLY", "*"));
     int failures =
-        _cmocka_run_group_tests("tests", tests, test_count, NULL, NULL);
+        _cmocka_run_group_tests("tests", tests, test_count, nullptr, nullptr);
     return failures == 0 ? 0 : 1;
 }

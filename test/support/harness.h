@@ -30,7 +30,6 @@
 #include <setjmp.h>
 #include <signal.h>
 #include <stdarg.h>
-#include <stdbool.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -41,28 +40,29 @@
 #include <cmocka.h>
 
 #define COUNT(array) (sizeof(array) / sizeof((array)[0]))
-#define KIB          ((size_t)1 << 10)
-#define MIB          ((size_t)1 << 20)
+constexpr size_t KIB = (size_t)1 << 10;
+constexpr size_t MIB = (size_t)1 << 20;
 
 /* A node creates its journal only if about 160 MiB are free. */
-#define JOURNAL_MIB 32
+constexpr int JOURNAL_MIB = 32;
 
 /* How long anything may take. It is generous, because machines are busy. */
-#define PATIENCE_MS 45000
+constexpr int PATIENCE_MS = 45000;
 
 /* ---- Tests */
 
 /* Define a test, and register it for the harness's main(). The body follows. */
-#define TEST_CASE(name) DISK_TEST_CASE(name, NULL)
+#define TEST_CASE(name) DISK_TEST_CASE(name, nullptr)
 
 /* Define a test that holds on some file systems, whose names are separated by
  * spaces. disk_create() uses the one that $FILE_SYSTEM names, or else the first
  * one. `make test-file-systems` goes through all of them. */
-#define DISK_TEST_CASE(name, file_systems)                           \
-    static void name(void);                                          \
-    __attribute__((constructor)) static void name##_register(void) { \
-        test_register(#name, name, file_systems);                    \
-    }                                                                \
+#define DISK_TEST_CASE(name, file_systems)        \
+    static void name(void);                       \
+    [[gnu::constructor]]                          \
+    static void name##_register(void) {           \
+        test_register(#name, name, file_systems); \
+    }                                             \
     static void name(void)
 
 /* btrfs reports its space late, so some promises hold only on the others. */
@@ -107,7 +107,8 @@ int64_t now_ms(void);
 void sleep_ms(int64_t ms);
 
 /* Return a new string that is formatted as by printf(). */
-__attribute__((format(printf, 1, 2))) char *text(const char *format, ...);
+[[gnu::format(printf, 1, 2)]]
+char *text(const char *format, ...);
 
 /* Return a new string of `count` equal bytes. */
 char *repeated(char byte, size_t count);
@@ -127,7 +128,7 @@ bool is_one_line(const char *string);
 int occurrences(const char *whole, const char *part);
 
 /* Return the contents of a file followed by a NUL, or "" if it is missing. The
- * result can be freed. `len` receives the length, unless it is NULL. */
+ * result can be freed. `len` receives the length, unless it is null. */
 char *file_read(const char *path, size_t *len);
 void file_write(const char *path, const void *data, size_t len);
 
@@ -165,14 +166,14 @@ int process_wait(pid_t pid);
 /* Run a shell command that must succeed. output() returns what it prints. */
 #define MUST(...) assert_int_equal(shell(__VA_ARGS__), 0)
 #define output(...) \
-    (MUST("exec >output; %s", text(__VA_ARGS__)), file_read("output", NULL))
+    (MUST("exec >output; %s", text(__VA_ARGS__)), file_read("output", nullptr))
 
 /* ---- Nodes */
 
 struct node {
     const char *name; /* The data directory is NAME, and the log NAME.log. */
     int port;
-    const char *host; /* An IPv4 address, or NULL for 127.0.0.1. */
+    const char *host; /* An IPv4 address, or null for 127.0.0.1. */
     pid_t pid;        /* It is 0 once the test has seen the process end. */
 
     /* These are shell text, which a test may set before it starts the node. A
@@ -302,12 +303,12 @@ void pass_time(int seconds);
 
 struct response {
     int status; /* It is 0 if no complete response arrived. */
-    char *head; /* The status line and the headers. Never NULL. */
-    char *body; /* Without chunk framing, and followed by a NUL. Never NULL. */
+    char *head; /* The status line and the headers. Never null. */
+    char *body; /* Without chunk framing, and followed by a NUL. Never null. */
     size_t len;
 };
 
-/* Return a new connection to a node, or NULL if it does not listen. */
+/* Return a new connection to a node, or null if it does not listen. */
 FILE *http_connect(const struct node *node);
 
 /* Send bytes as they are, and return whether all of them were sent. */
@@ -315,7 +316,7 @@ bool http_write(FILE *connection, const void *data, size_t len);
 bool http_print(FILE *connection, const char *string);
 
 /* Send a request. `line` is a method and a target, such as "GET /key". Each of
- * the `headers` ends with "\r\n". `body` is NULL if there is none. */
+ * the `headers` ends with "\r\n". `body` is null if there is none. */
 bool http_send(FILE *connection, const char *line, const char *headers,
                const void *body, size_t len);
 
@@ -325,7 +326,7 @@ struct response http_receive(FILE *connection, bool is_head);
 /* Return whether a response begins to arrive within the time. */
 bool http_has_input(FILE *connection, int timeout_ms);
 
-/* Send a request on a new connection. `body` is a string or NULL. http_finish()
+/* Send a request on a new connection. `body` is a string or null. http_finish()
  * receives the response and closes the connection. http() does both. */
 FILE *http_start(const struct node *node, const char *line, const char *headers,
                  const char *body);
@@ -349,7 +350,7 @@ struct response http_expect(const struct node *node, const char *line,
                             const char *headers, const char *body, int status);
 
 /* Fail the test unless the request succeeds. A key is written with its slash,
- * as in "/key". A `value` of NULL stands for an absent key, so put() then
+ * as in "/key". A `value` of null stands for an absent key, so put() then
  * deletes the key, and expect_read() wants 404. */
 void put(const struct node *node, const char *key, const char *value);
 void expect_read(const struct node *node, const char *key, const char *value);

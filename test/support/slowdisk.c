@@ -19,7 +19,6 @@
 #include <fcntl.h>
 #include <fuse3/fuse_lowlevel.h>
 #include <poll.h>
-#include <stdbool.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <sys/param.h>
@@ -27,7 +26,8 @@
 #include <time.h>
 #include <unistd.h>
 
-#define QUEUE_MAX 1024 /* A loop device has far fewer requests under way. */
+/* A loop device has far fewer requests under way. */
+constexpr int QUEUE_MAX = 1024;
 
 static int image;
 static double latency_seconds, operations_per_second, bytes_per_second;
@@ -89,19 +89,17 @@ static double finish_due(void) {
     return 1;
 }
 
-static void disk_read(fuse_req_t request, fuse_ino_t inode, size_t len,
-                      off_t offset, struct fuse_file_info *file) {
-    (void)inode, (void)file;
+static void disk_read(fuse_req_t request, fuse_ino_t, size_t len, off_t offset,
+                      struct fuse_file_info *) {
     submit(request, true, len, offset);
 }
 
 /* We pass each write on to the real disk at once. The kernel would collect some
  * gigabytes, and our reads would then wait for seconds while it writes them. */
-static void disk_write(fuse_req_t request, fuse_ino_t inode, const char *data,
-                       size_t len, off_t offset, struct fuse_file_info *file) {
+static void disk_write(fuse_req_t request, fuse_ino_t, const char *data,
+                       size_t len, off_t offset, struct fuse_file_info *) {
     ssize_t count = pwrite(image, data, len, offset);
 
-    (void)inode, (void)file;
     if (count < 0) {
         fuse_reply_err(request, errno);
         return;
@@ -110,31 +108,28 @@ static void disk_write(fuse_req_t request, fuse_ino_t inode, const char *data,
     submit(request, false, (size_t)count, offset);
 }
 
-static void disk_stat(fuse_req_t request, fuse_ino_t inode,
-                      struct fuse_file_info *file) {
+static void disk_stat(fuse_req_t request, fuse_ino_t, struct fuse_file_info *) {
     struct stat status;
 
-    (void)inode, (void)file;
     fstat(image, &status);
     fuse_reply_attr(request, &status, 3600);
 }
 
 /* By default, the kernel would send us only 12 requests at a time. */
-static void disk_init(void *unused, struct fuse_conn_info *connection) {
-    (void)unused;
+static void disk_init(void *, struct fuse_conn_info *connection) {
     connection->max_background = QUEUE_MAX;
     connection->congestion_threshold = QUEUE_MAX;
 }
 
 static void serve(struct fuse_session *session) {
     struct pollfd input = {.fd = fuse_session_fd(session), .events = POLLIN};
-    struct fuse_buf buffer = {0};
+    struct fuse_buf buffer = {};
 
     while (!fuse_session_exited(session)) {
         long wait_ns = (long)(finish_due() * 1e9);
         struct timespec timeout = {wait_ns / 1000000000, wait_ns % 1000000000};
 
-        if (ppoll(&input, 1, &timeout, NULL) < 1)
+        if (ppoll(&input, 1, &timeout, nullptr) < 1)
             continue;
         if (fuse_session_receive_buf(session, &buffer) > 0)
             fuse_session_process_buf(session, &buffer);
@@ -162,8 +157,8 @@ int main(int argc, char **argv) {
     }
 
     struct fuse_session *session =
-        fuse_session_new(&no_options, &handlers, sizeof handlers, NULL);
-    if (session == NULL || fuse_session_mount(session, argv[1]) != 0)
+        fuse_session_new(&no_options, &handlers, sizeof handlers, nullptr);
+    if (session == nullptr || fuse_session_mount(session, argv[1]) != 0)
         return 1;
     fuse_daemonize(false);
 
