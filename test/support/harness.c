@@ -108,7 +108,7 @@ bool is_one_line(const char *string) {
 int occurrences(const char *whole, const char *part) {
     int count = 0;
 
-    for (char *at = strstr(whole, part); at != nullptr;
+    for (const char *at = strstr(whole, part); at != nullptr;
          at = strstr(at + 1, part))
         count++;
     return count;

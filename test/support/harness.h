@@ -37,6 +37,8 @@
 #include <sys/resource.h>
 #include <unistd.h>
 
+/* cmocka 2 deprecates assert_in_range(), whose successors cmocka 1 lacks. */
+#define CMOCKA_DISABLE_DEPRECATION_WARNINGS
 #include <cmocka.h>
 
 #define COUNT(array) (sizeof(array) / sizeof((array)[0]))
