@@ -41,7 +41,7 @@ TEST_CASE(second_pass_of_rsync_after_a_stop_gives_a_whole_copy) {
     }
 }
 
-/* A member may rewrite any of these just before its stop, with the same size. */
+/* A member may rewrite any of these just before its stop, at the same size. */
 TEST_CASE(stop_gives_each_file_a_second_that_it_has_never_had) {
     struct node *node = node_new("a");
 
