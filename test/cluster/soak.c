@@ -205,7 +205,7 @@ struct usage {
 /* Return the number that a shell command prints. */
 static double measure(const char *command) {
     MUST("{ %s; } >measure.out 2>/dev/null", command);
-    return atof(file_read("measure.out", nullptr));
+    return strtod(file_read("measure.out", nullptr), nullptr);
 }
 
 /* Print a row for an event that began at `began_at`, and return its numbers. */
@@ -243,7 +243,8 @@ static void usage_judge(struct usage usage, double live_mb) {
 static double soak_setting(const char *name) {
     const char *value = getenv(name);
 
-    EXPECT(value != nullptr && atof(value) > 0, "%s must be positive", name);
+    EXPECT(value != nullptr && strtod(value, nullptr) > 0,
+           "%s must be positive", name);
     return atof(value);
 }
 

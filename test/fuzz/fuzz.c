@@ -574,9 +574,10 @@ static void process_reset(void) {
     extern volatile uint64_t __start_server[], __stop_server[];
     static uint64_t initial[1 << 18];
     static bool is_saved;
+    size_t bytes = (uintptr_t)__stop_server - (uintptr_t)__start_server;
 
-    assert(__stop_server - __start_server <= (long)COUNT(initial));
-    for (long i = 0; i < __stop_server - __start_server; i++) {
+    assert(bytes <= sizeof initial);
+    for (size_t i = 0; i < bytes / sizeof *initial; i++) {
         if (!is_saved)
             initial[i] = __start_server[i];
         __start_server[i] = initial[i];

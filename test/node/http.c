@@ -59,6 +59,7 @@ static FILE *requests_send(const struct node *node, const char *requests,
         http_write(connection, bytes + at, piece < len - at ? piece : len - at);
         usleep(50);
     }
+    free(bytes);
     return connection;
 }
 

@@ -160,7 +160,8 @@ void count_if(bool has_happened, const char *name) {
 
 static long setting(const char *name, long otherwise) {
     const char *text = getenv(name);
-    return text != nullptr && text[0] != '\0' ? atol(text) : otherwise;
+    return text != nullptr && text[0] != '\0' ? strtol(text, nullptr, 10)
+                                              : otherwise;
 }
 
 static void *shared_memory(size_t bytes) {

@@ -409,7 +409,7 @@ size_t node_statistic(const struct node *node, const char *file,
 
     if (lines[0] == '\0' || found == nullptr)
         test_skip(text("there is no %s in /proc/PID/%s", label, file));
-    return strtoul(found + strlen(label), nullptr, 10);
+    return found != nullptr ? strtoul(found + strlen(label), nullptr, 10) : 0;
 }
 
 bool node_stores(const struct node *node, const char *part) {
