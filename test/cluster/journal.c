@@ -71,7 +71,7 @@ TEST_CASE(member_sets_all_logs_aside_that_have_been_put_back) {
     node_kill(c);
     MUST("cp copy/* c");
     node_spawn(c);
-    expect_exit(c, 1, "ends too early; 2 logs are now set aside");
+    expect_exit(c, 1, "ends too early; 2 of 32 logs are now set aside");
 
     cluster_add("c");
     MUST("grep -q later c/03.data && grep -q later c/07.corrupt");
@@ -95,7 +95,7 @@ TEST_CASE(logs_that_all_have_set_aside_have_each_intact_commit) {
     cluster_spawn("abc");
     WAIT_UNTIL(is_unready_with(a, "accept-loss"));
     assert_true(is_unready_with(a, "salvage"));
-    assert_int_equal(node_logged(a, "32 logs are now set aside"), 1);
+    assert_int_equal(node_logged(a, "32 of 32 logs are now set aside"), 1);
 
     MUST("touch a/accept-loss");
     WAIT_UNTIL(node_logged(a, "is deleted; the files NN.corrupt") == 1);
