@@ -600,8 +600,9 @@ static FILE *narrow_get(const struct node *node, const char *target) {
     return client;
 }
 
-/* Each slow client asks for a value just as an export sends it. Together, those
- * values are more than the budget of the exports. Nothing times out. */
+/* Each slow client asks for a value just as an export sends it. It asks twice,
+ * since its socket may swallow one response. Together, those values are more
+ * than the budget of the exports. Nothing times out. */
 TEST_CASE(slow_clients_get_nothing_from_the_budget_of_the_exports) {
     struct node *node = node_run_without_timeouts("-sync second");
     FILE *clients[SLOW_CLIENTS];
@@ -614,7 +615,8 @@ TEST_CASE(slow_clients_get_nothing_from_the_budget_of_the_exports) {
         FILE *exporter = narrow_get(node, text("/_export?prefix=shared%d", i));
 
         assert_true(http_has_input(exporter, PATIENCE_MS));
-        narrow_get(node, text("/shared%d", i));
+        FILE *slow = narrow_get(node, text("/shared%d", i));
+        http_send(slow, text("GET /shared%d", i), "", nullptr, 0);
         expect_buffers_within(node, (SLOW_CLIENTS + 1) * VALUE_MAX);
         fclose(exporter);
     }

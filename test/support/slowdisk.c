@@ -123,7 +123,8 @@ static void disk_init(void *, struct fuse_conn_info *connection) {
 
 static void serve(struct fuse_session *session) {
     struct pollfd input = {.fd = fuse_session_fd(session), .events = POLLIN};
-    struct fuse_buf buffer = {.mem = nullptr};
+    /* NOLINTNEXTLINE(bugprone-invalid-enum-default-initialization): Flags. */
+    struct fuse_buf buffer = {};
 
     while (!fuse_session_exited(session)) {
         long wait_ns = (long)(finish_due() * 1e9);
