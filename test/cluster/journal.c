@@ -145,6 +145,7 @@ TEST_CASE(members_that_rsync_moves_together_keep_their_logs) {
     cluster_start("abc");
     char *view = file_read("a/view", nullptr);
     MUST("%s", pass);
+    second_await();
     batch_put(a, keys);
     MUST("%s", pass);
     cluster_signal("abc", SIGTERM);

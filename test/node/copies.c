@@ -8,17 +8,7 @@
  */
 #include "../support/harness.h"
 
-#include <time.h>
-
 #define RSYNC "rsync -a --delete a/ b"
-
-/* Sleep until a second has just begun, so that what follows falls into it. */
-static void second_await(void) {
-    struct timespec time;
-
-    clock_gettime(CLOCK_REALTIME, &time);
-    sleep_ms(1020 - time.tv_nsec / 1000000);
-}
 
 TEST_CASE(second_pass_of_rsync_after_a_stop_gives_a_whole_copy) {
     test_needs("rsync");

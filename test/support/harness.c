@@ -67,6 +67,13 @@ void sleep_ms(int64_t ms) {
     nanosleep(&duration, nullptr);
 }
 
+void second_await(void) {
+    struct timespec time;
+
+    clock_gettime(CLOCK_REALTIME, &time);
+    sleep_ms(1020 - time.tv_nsec / 1000000);
+}
+
 char *text(const char *format, ...) {
     va_list arguments;
     char *result;

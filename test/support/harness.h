@@ -108,6 +108,9 @@ void test_needs(const char *program);
 int64_t now_ms(void);
 void sleep_ms(int64_t ms);
 
+/* Sleep until a second has just begun, so that what follows falls into it. */
+void second_await(void);
+
 /* Return a new string that is formatted as by printf(). */
 [[gnu::format(printf, 1, 2)]]
 char *text(const char *format, ...);
