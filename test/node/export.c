@@ -6,7 +6,6 @@
  */
 #include "../support/harness.h"
 
-#include <sys/socket.h>
 #include <time.h>
 
 #include "../../ring.h"
@@ -592,17 +591,14 @@ TEST_CASE(export_of_middle_sizes_needs_no_turn_for_each_record) {
 
 /* Send a GET over a socket that takes almost nothing. */
 static FILE *narrow_get(const struct node *node, const char *target) {
-    FILE *client = http_connect(node);
+    FILE *client = http_connect_narrow(node);
 
-    setsockopt(fileno(client), SOL_SOCKET, SO_RCVBUF, &(int){4096},
-               sizeof(int));
     http_send(client, text("GET %s", target), "", nullptr, 0);
     return client;
 }
 
-/* Each slow client asks for a value just as an export sends it. It asks twice,
- * since its socket may swallow one response. Together, those values are more
- * than the budget of the exports. Nothing times out. */
+/* Each slow client asks for a value just as an export sends it. Together, those
+ * values are more than the budget of the exports. Nothing times out. */
 TEST_CASE(slow_clients_get_nothing_from_the_budget_of_the_exports) {
     struct node *node = node_run_without_timeouts("-sync second");
     FILE *clients[SLOW_CLIENTS];
@@ -615,8 +611,7 @@ TEST_CASE(slow_clients_get_nothing_from_the_budget_of_the_exports) {
         FILE *exporter = narrow_get(node, text("/_export?prefix=shared%d", i));
 
         assert_true(http_has_input(exporter, PATIENCE_MS));
-        FILE *slow = narrow_get(node, text("/shared%d", i));
-        http_send(slow, text("GET /shared%d", i), "", nullptr, 0);
+        narrow_get(node, text("/shared%d", i));
         expect_buffers_within(node, (SLOW_CLIENTS + 1) * VALUE_MAX);
         fclose(exporter);
     }

@@ -646,11 +646,10 @@ void pass_time(int seconds) {
 
 /* ---- The HTTP client */
 
-FILE *http_connect(const struct node *node) {
+static FILE *socket_connect(int fd, const struct node *node) {
     struct sockaddr_in address = loopback(node->port);
     struct timeval patience = {.tv_sec = PATIENCE_MS / 1000};
     int on = 1;
-    int fd = socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0);
 
     if (node->host != nullptr)
         inet_pton(AF_INET, node->host, &address.sin_addr);
@@ -661,6 +660,18 @@ FILE *http_connect(const struct node *node) {
         return fdopen(fd, "r");
     close(fd);
     return nullptr;
+}
+
+FILE *http_connect(const struct node *node) {
+    return socket_connect(socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0), node);
+}
+
+/* If the buffer shrank only later, the node's own would still grow to 4 MiB. */
+FILE *http_connect_narrow(const struct node *node) {
+    int fd = socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0);
+
+    setsockopt(fd, SOL_SOCKET, SO_RCVBUF, &(int){4096}, sizeof(int));
+    return socket_connect(fd, node);
 }
 
 bool http_write(FILE *connection, const void *data, size_t len) {

@@ -316,6 +316,9 @@ struct response {
 /* Return a new connection to a node, or null if it does not listen. */
 FILE *http_connect(const struct node *node);
 
+/* Connect with a socket that takes almost nothing until it is read. */
+FILE *http_connect_narrow(const struct node *node);
+
 /* Send bytes as they are, and return whether all of them were sent. */
 bool http_write(FILE *connection, const void *data, size_t len);
 bool http_print(FILE *connection, const char *string);
