@@ -601,10 +601,11 @@ static void expect_sound_logs_after_failed_syncs(const char *mkfs) {
                  on_disk);
 
         /* Until the next mount, ext4 may refuse to read the failed page. If it
-         * has scattered the log after all, it is even read-only until then. */
+         * has scattered the log after all, it is even read-only until then. The
+         * kernel may evict that page at any time, and so in any round. */
         node_spawn(node);
         WAIT_UNTIL(is_ready(node) || !process_is_running(node->pid));
-        if (round != EXITS && !process_is_running(node->pid)) {
+        if (!process_is_running(node->pid)) {
             bool is_read_only = node_logged(node, "Read-only file system") > 0;
 
             expect_exit(node, 1, is_read_only ? "check the disk" : "reboot");
