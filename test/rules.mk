@@ -59,7 +59,8 @@ test-floods: build/test/cluster_floods plain-server
 	@echo 'The floods take about three minutes.'
 	@ESTORAJE='$(PLAIN)' test/support/run.sh $<
 test-threads: platform
-	@$(MAKE) -s SANITIZE='-O1 -fsanitize=thread' test-cluster_failures test-cluster_etcd
+	@$(MAKE) -s SANITIZE='-O1 -fsanitize=thread' test-cluster_failures test-cluster_etcd \
+	    test-crowd
 test-file-systems: platform
 	@for name in $(FILE_SYSTEMS); do echo "On $$name:"; \
 	    FILE_SYSTEM=$$name $(MAKE) -s -j2 test-space test-cluster_space \

@@ -391,6 +391,34 @@ TEST_CASE(crowd_of_readers_does_not_starve_writes) {
     flood_finish(CLIENTS);
 }
 
+/* Node a takes about 10,000 of these clients. The others get 503 and connect
+ * again, so thousands are ahead of a peer in a's backlog. */
+TEST_CASE(crowd_that_keeps_reconnecting_keeps_no_peer_out) {
+    enum { CLIENTS = 13000, REACH_MS = 10000 };
+    struct rlimit usual = file_limit_raise(CLIENTS + 1000);
+
+    cluster_start("abc");
+    put(a, "/key", "value");
+    pid_t wrk = process_start("exec wrk -t1 -c%d -d120 --timeout 30"
+                              " http://127.0.0.1:%d/key >wrk.log",
+                              CLIENTS, a->port);
+    WAIT_UNTIL(http_status(a, "GET /key", nullptr) == 503);
+    sleep_ms(10 * MOMENT_MS);
+    assert_int_equal(node_logged(b, "is down"), 0);
+
+    /* With c gone, b can serve a key only through a. */
+    cluster_kill("bc");
+    int64_t started_at = now_ms();
+    node_start(b);
+    put(b, "/other", "value");
+    assert_in_range(now_ms() - started_at, 0, REACH_MS);
+
+    kill(wrk, SIGINT);
+    assert_int_equal(process_wait(wrk), 0);
+    WAIT_UNTIL(http_status(a, "GET /other", nullptr) == 200);
+    setrlimit(RLIMIT_NOFILE, &usual);
+}
+
 /* Return the percentage of a core that a node's event loop uses for a while. */
 static size_t processor_percent(const struct node *node, size_t duration_ms) {
     size_t before_ns = node_statistic(node, "schedstat", "");

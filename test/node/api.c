@@ -719,6 +719,7 @@ TEST_CASE(metrics_describe_requests_for_keys_and_the_logs) {
         {"live_bytes", " 700[0-9]{3}"},
         {"missing_bytes", " 0"},
         {"buffer_bytes", " 0"},
+        {"clients", " [1-9][0-9]*"},
         {"unconfirmed_records", " 0"},
         {"unavailable_partitions", " 0"},
         {"unreachable_nodes", " 0"},

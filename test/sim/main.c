@@ -32,6 +32,7 @@ static void choose_settings(bool is_calm) {
     settings.sync_delay = PICK(1, 10, is_calm ? 20 : 200) * MS;
     settings.think_time = PICK(1, 3, 8) * SECOND;
     settings.hiccup_percent = (int)PICK(0, 10, 100);
+    settings.dials_ahead = one_in(2);
     tuning.walk_interval = (uint64_t)PICK(300 * MS, SECOND, 5 * SECOND);
     tuning.walk_bytes = (uint64_t)PICK(200, 5000);
     tuning.garbage_bytes = (uint64_t)PICK(0, 500, 5000);

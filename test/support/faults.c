@@ -34,6 +34,8 @@
  *     stalled-values   a socket takes nothing while over 1 MiB waits for it, so
  *                      large values stall, and other messages pass
  *     starved          each poll() returns 300 ms late
+ *     wide-poll        is met by a poll() of over 100 descriptors, which works
+ *     few-threads      the process gets at most 128 threads
  *     wrong-clock      the time of day is two minutes ahead
  *     fast-clock       it is 45 seconds ahead, which the other nodes tolerate
  *     stopped-clock    the monotonic clock stands still, so nothing times out
@@ -95,11 +97,13 @@ constexpr int BYTES_PER_US = 20;
 constexpr int DAMAGE_OFFSET = 5 << 20;
 constexpr int FAST_SECONDS = 45;
 #define F_FULLFSYNC 51 /* This is its number on macOS. */
+constexpr int FEW_THREADS = 128;
 constexpr int HUGE_BYTES = 100 << 20;
 constexpr int POLL_MAX = 10240;
 constexpr int SHORT_BYTES = 10;
 constexpr int STALLED_BYTES = 1 << 20;
 constexpr int STARVED_US = 300000;
+constexpr int WIDE_POLL = 100;
 constexpr int WRONG_SECONDS = 120;
 
 /* Call the function of libc that `name` replaces. */
@@ -484,9 +488,22 @@ int getaddrinfo(const char *host, const char *port,
 int poll(struct pollfd *fds, nfds_t count, int timeout_ms) {
     if (count > POLL_MAX)
         return failure(EINVAL);
+    if (count > WIDE_POLL && is_on("wide-poll"))
+        note_meeting("wide-poll");
 
     int result = REAL(poll)(fds, count, timeout_ms);
     if (result > 0 && is_on("starved"))
         usleep(STARVED_US);
     return result;
+}
+
+/* A real limit would count the user's other processes, and spare root. */
+int pthread_create(pthread_t *thread, const pthread_attr_t *attributes,
+                   void *(*run)(void *), void *argument) {
+    static int thread_count = 1;
+
+    if (thread_count >= FEW_THREADS && is_on("few-threads"))
+        return EAGAIN;
+    thread_count++;
+    return REAL(pthread_create)(thread, attributes, run, argument);
 }
