@@ -4,7 +4,8 @@
 #
 # Usage: make bench [SETTING=VALUE...]
 #
-#   CASES     the functions case_* to run, here and in hot.sh; 'pause requests hot remote'
+#   CASES     the functions case_* to run, here and in the files beside this one;
+#             'pause requests hot remote crowd'
 #   ESTORAJE  the executable to measure
 #   BASELINE  another one, which the case "baseline" compares it with
 #   LOADS     those of that case, such as 'write/60/5000/1024'; see measure_baseline
@@ -13,6 +14,7 @@
 #   PAIRS     how many pairs of runs a ratio comes from; 3
 #   ROUNDS    how often a long run or a figure without a ratio is measured; 3
 #   LONG_RUN  the seconds of a run in the cases "sustained" and "volumes"; 30
+#   CROWD     how many clients the case "crowd" has; 10000
 #   KEYS      how many keys the case "keys" stores; 1000000
 #   PORT      the servers use the 30 ports after this one; 21000
 #   DIR       where the servers keep their data. The default is build/, because
@@ -21,7 +23,8 @@ set -eu
 export LC_ALL=C
 cd "$(dirname "$0")/.."
 
-: "${CASES:=pause requests hot remote}" "${ESTORAJE:=./estoraje}" "${PAIRS:=3}"
+: "${CASES:=pause requests hot remote crowd}" "${ESTORAJE:=./estoraje}" "${PAIRS:=3}"
+: "${CROWD:=10000}"
 : "${ROUNDS:=3}" "${LONG_RUN:=30}" "${KEYS:=1000000}" "${PORT:=21000}" "${DIR:=build}"
 TIMEOUT=600 # We give up on a step after so many seconds.
 KIB=1024
@@ -30,6 +33,7 @@ RATIO='Times as fast'
 dir=
 . bench/tools.sh
 . bench/hot.sh
+. bench/crowd.sh
 
 # ---- Results.
 
@@ -73,7 +77,7 @@ print_machine() {
     echo "$(nproc) CPUs ($(grep -Po -m 1 'model name\s*: \K.*' /proc/cpuinfo))," \
         "$(awk '/^MemTotal/ { printf "%.0f", $2 / 2^20 }' /proc/meminfo) GiB," \
         "$(uname -sm), $(df --output=fstype "$dir" | tail -n 1);" \
-        "$(etcd_version); $(nginx -v 2>&1); $PAIRS pairs, $ROUNDS rounds"
+        "$(etcd_version); $(nginx -v 2>&1 | tail -n 1); $PAIRS pairs, $ROUNDS rounds"
 }
 
 print_table() {
@@ -455,35 +459,6 @@ measure_keys() {
 case_keys() {
     measure_keys 1
     measure_keys 3
-}
-
-# ---- Idle connections. Two standalone nodes run, and only the first has any.
-
-run_crowded() { load 1 "$1" "$2"; }
-run_alone() { load 2 "$1" "$2"; }
-has_sockets() { [ "$(find "/proc/$(pid server1)/fd" -lname 'socket:*' | wc -l)" -gt "$1" ]; }
-
-# measure_idle ROW CLIENTS IDLE_CONNECTIONS
-# A node closes a connection that is idle for a minute, so each row starts afresh.
-measure_idle() {
-    begin 1
-    start_estoraje 1
-    start_nodes 2
-    fill 1 5000 $KIB
-    fill 2 5000 $KIB
-    echo 'function delay() return 3600 * 1000 end' >"$dir/idle.lua"
-    launch idle prlimit --nofile=$(($3 + 100)) \
-        wrk -t 1 -c "$3" -d $TIMEOUT -s "$dir/idle.lua" "$(url 1)"
-    wait_for has_sockets "$3"
-    compare "$1 beside $3 idle connections" read "$2" crowded alone
-    has_sockets "$3" || fail "the node has closed idle connections; lower PAIRS"
-}
-
-case_idle() {
-    for idle in 1000 10000; do
-        measure_idle 'a single read in ms' 1 $idle
-        measure_idle 'reads/s' 60 $idle
-    done
 }
 
 # ---- Cold reads, exports and imports. We compare these with nothing.

@@ -93,7 +93,7 @@ http {
     keepalive_requests 1000000000;
     $(printf '%s_temp_path nginx.tmp; ' client_body proxy fastcgi uwsgi scgi)
     server { listen 127.0.0.1:$((PORT + 17)); sendfile on; tcp_nopush on; }
-    server { listen 127.0.0.1:$((PORT + 18)); sendfile off; }
+    server { listen 127.0.0.1:$((PORT + 18)) backlog=4096; sendfile off; }
 }
 END
     launch nginx nginx -p "$(realpath "$dir")/" -c nginx.conf

@@ -7,8 +7,8 @@
 -- and the total size. The mode "check" compares every byte.
 --
 -- The script exits with 1 after any error, or if a server has stopped responding.
--- Otherwise, it ends with the figures that bench.sh reads. Only the mode "hot"
--- counts its errors instead.
+-- Otherwise, it ends with the figures that bench.sh reads. Only the modes "hot"
+-- and "occasional" count their errors instead.
 
 local function fail(message)
     print(message)
@@ -54,6 +54,15 @@ end
 
 local function at_random(make_request)
     function request() return make_request(math.random(key_count)) end
+end
+
+-- Pause before each request, for a random time whose mean is $PAUSE_MS. With this
+-- distribution, the requests of many clients are spread evenly from the start on.
+local function with_pauses(make_request)
+    local mean_ms = tonumber(os.getenv("PAUSE_MS"))
+
+    at_random(make_request)
+    function delay() return -mean_ms * math.log(1 - math.random()) end
 end
 
 -- Jump through the keys by a large prime, so that none comes twice in one pass.
@@ -130,6 +139,7 @@ end
 local MODES = {
     read = { at_random, get, reads_values = true },
     hot = { at_random, get },
+    occasional = { with_pauses, get },
     cold = { scattered, get, reads_values = true },
     write = { at_random, put },
     insert = { at_random, insert },
@@ -215,7 +225,7 @@ end
 -- When hundreds of clients read a large value, most responses are still under way
 -- at the end of a short run. So the rate of large values comes from the bytes that
 -- have arrived, of which the headers are less than 0.5%.
-local function print_hot_figures(summary)
+local function print_hot_figures(summary, latency)
     local value_bytes, errors = threads[1]:get("value_bytes"), 0
     local values = summary.requests - summary.errors.status
 
@@ -224,13 +234,16 @@ local function print_hot_figures(summary)
     for _, count in pairs(summary.errors) do errors = errors + count end
     print("errors: " .. errors)
     print("rate: " .. values / summary.duration * 1e6)
+    print("median in ms: " .. latency:percentile(50) / 1000)
 end
 
 function done(summary, latency)
     local mode, requests = MODES[threads[1]:get("mode_name")], summary.requests
     local has_values = summary.bytes >= requests * #threads[1]:get("padding")
 
-    if mode == MODES.hot then return print_hot_figures(summary) end
+    if mode == MODES.hot or mode == MODES.occasional then
+        return print_hot_figures(summary, latency)
+    end
     for kind, count in pairs(summary.errors) do
         if count > 0 then fail(kind .. " errors: " .. count) end
     end

@@ -13,7 +13,7 @@ kill -CONT "$(cat data/node3.pid)"
 run make stop
 
 step "make bench, with a variable that etcd would obey"
-export ETCD_NAME=other PAIRS=1 ROUNDS=1 LONG_RUN=2
+export ETCD_NAME=other PAIRS=1 ROUNDS=1 LONG_RUN=2 CROWD=400
 run sh -c 'make -s bench >/run/table && make -s bench CASES=sustained >>/run/table'
 run make -s bench CASES=keys KEYS=1000
 run all_have_stopped
@@ -48,6 +48,12 @@ is_between 0 0 '5 nodes: errors, 1 × 1 KiB, 60 clients'
 is_between 0 200 '5 nodes: errors, 1 × 16 MiB, 200 clients at 2 MB/s'
 is_between 0.01 6000 '5 nodes: longest read of 1 KiB meanwhile in ms'
 is_between 0.01 6000 '5 nodes: longest read of 1 MiB meanwhile in ms'
+
+step "So have the rows of the crowd"
+is_between 0.01 100 'a load of 1 keeps beside 400 idle clients'
+is_between 0.001 1000 'median in ms, 400 clients that read every 1 s'
+is_between 0.1 200 '% of a core, 400 clients that read every 1 s'
+is_between 100 10000000 'reads/s, 200 busy clients'
 
 # This wrk notes each server that it loads, and whether that has the value. With
 # LOSE_KEY, it first deletes the value, so that estoraje responds with 404.
