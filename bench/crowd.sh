@@ -18,7 +18,7 @@ has_no_crowd() { [ "$(count_sockets)" -lt 10 ]; }
 # A thread of wrk searches all its timers at each event, so it gets few clients.
 start_crowd() {
     launch crowd env PAUSE_MS="$2" wrk -c "$1" -t 20 -d "$3" --timeout 30 \
-        -s bench/load.lua "$(url $server)" -- occasional 1 "$value_bytes" "$(url $server)"
+        -s bench/load.lua "$(url "$server")" -- occasional 1 "$value_bytes" "$(url "$server")"
     wait_for has_crowd "$1"
 }
 
@@ -38,11 +38,11 @@ take_turns() {
 # measure_idle CLIENTS
 measure_idle() {
     clients=$1
-    read_hot $server
+    read_hot "$server"
     rate_alone=$rate
     start_crowd "$CROWD" 1e9 "$TIMEOUT"
     sleep 0.5
-    read_hot $server
+    read_hot "$server"
     has_crowd "$CROWD" || fail "$store has closed idle connections"
     kill_process crowd
     record "share of its rate that a load of $1 keeps beside $CROWD idle clients" \
@@ -69,7 +69,7 @@ measure_occasional() {
 # measure_busy CLIENTS
 measure_busy() {
     clients=$1
-    read_hot $server 3
+    read_hot "$server" 3
     [ "$(figure errors)" = 0 ] || fail "$(figure errors) reads from $store have failed"
     record "reads/s, $1 busy clients" "$store" "$rate"
 }
