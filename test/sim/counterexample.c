@@ -3,10 +3,12 @@
  *
  * We invent random stories, and run each in a child process. All begin with the
  * same command, so we run that one only once, before we fork. story.sh starts
- * this, and tells the story whose commands we print.
+ * this, and tells the story whose commands we print. The lab's grader does the
+ * same, and also has us try and shrink stories of its own.
  */
 #include "sim.h"
 
+#include <err.h>
 #include <sys/wait.h>
 
 #define OPENING "start a b c"
@@ -17,6 +19,8 @@ constexpr int COMMAND_BYTES = 48;
 /* If a counterexample has more commands, we look for a shorter one. */
 constexpr int SHORT_COUNT = 8;
 constexpr int FURTHER_TRIES = 3000;
+
+static struct search search;
 
 struct story {
     char commands[COMMANDS_MAX][COMMAND_BYTES];
@@ -41,7 +45,8 @@ static const char *const requests[] = {
     "get x at {A|B|C};{|get x at {A|B|C};}",
 };
 
-/* Each story has only a few of these, for the reason given in faults.c. */
+/* Each story has only a few of these, for the reason given in faults.c. The
+ * last ones are left out in the first stages of the lab. */
 static const char *const faults[] = {
     "{put x=#|put x=#|delete x|get x} at {A|B} &;{|wait {1|2|3|5|8}ms;}",
     "cut A from {B|O|etcd|O etcd};",
@@ -49,13 +54,30 @@ static const char *const faults[] = {
     "{heal|disconnect A};",
     "{|heal;}wait {20ms|1s|2s|6s};",
     "advance A by 10s;",
-    "hang-disk {A|O|A O} for {10ms|1s};",
+
+    /* After a version from the future, two writes choose the same time. */
+    ("advance A by 10s;put x=# at A;{|cut B from C;}put x=# at B &;"
+     "put x=# at C;wait 20ms;get x at B;get x at C;"),
+
+    /* These leave a quorum, or give it time to come back. */
+    "{kill C|power-off C};{put x=#|get x} at A;get x at B;",
+    "heal;wait {10s|10s|40s};{put x=#|get x} at A;",
+
     "{kill A|restart A|restart O};",
+    "hang-disk {A|O|A O} for {10ms|1s};",
     "{power-off A;restart A|power-off O;restart O|power-off A O;restart A O};",
     "wipe B;{|heal;}{|cut A from O;}restart B;wait {1s|2s};",
     "start N;{|cut N from {B|O};}wait {20ms|2s|2s};",
     "remove A at B;wait {20ms|2s};",
 };
+
+/* Return how many of the faults a story may have. Stage 3 adds the two of disks
+ * and power, and stage 4 the three that change the nodes. */
+static int fault_kinds(void) {
+    if (search.stage >= 4)
+        return COUNT(faults);
+    return COUNT(faults) - (search.stage == 3 ? 3 : 5);
+}
 
 static uint64_t dice;
 static char nodes[MACHINES]; /* Their names. The first three are A, B and C. */
@@ -108,7 +130,7 @@ static void invent(struct story *story) {
     bool has_wiped = false;
 
     for (int i = 0; i < fault_count; i++)
-        chosen[i] = faults[roll(COUNT(faults))];
+        chosen[i] = faults[roll(fault_kinds())];
     strncpy(nodes, "abc", sizeof nodes);
     for (int i = 0; i < EPISODES; i++) {
         const char *episode = roll(3) == 0 ? chosen[roll(fault_count)]
@@ -151,7 +173,8 @@ static void for_each_command(const struct story *story,
         char text[COMMAND_BYTES + 8];
 
         if (mark != nullptr)
-            sprintf(text, "put x=%d%s", ++value, mark + 1);
+            sprintf(text, "%.*s%d%s", (int)(mark - command), command, ++value,
+                    mark + 1);
         visit(mark != nullptr ? text : command);
     }
 }
@@ -162,7 +185,8 @@ static bool goes_wrong(const struct story *story) {
     if (fork() == 0) {
         close(STDOUT_FILENO);
         close(STDERR_FILENO);
-        story_watch_for_crashes();
+        unsetenv("OWN_CODE");
+        crashes_watch();
         for_each_command(story, story_run_command);
         _exit(0);
     }
@@ -196,12 +220,16 @@ static bool simplify(struct story *story, int index, enum change change) {
     }
 }
 
+static bool has_time(void) {
+    return time(nullptr) < search.deadline;
+}
+
 /* Make a story simpler for as long as it still goes wrong. */
 static void shrink(struct story *story) {
     for (bool has_changed = true; has_changed;) {
         has_changed = false;
         for (enum change change = 0; change < CHANGES; change++) {
-            for (int i = story->count - 1; i >= 0; i--) {
+            for (int i = story->count - 1; i >= 0 && has_time(); i--) {
                 struct story simpler = *story;
 
                 if (simplify(&simpler, i, change) && goes_wrong(&simpler)) {
@@ -226,32 +254,68 @@ static void print_command(const char *command) {
     print_line("> %s", command);
 }
 
-/* This fiber searches until the time `*deadline`. It prints the commands of a
- * counterexample and exits with CHECK_FAILED, or else exits with 0. */
-void *counterexample_search(void *deadline) {
-    struct story best = {{"put x=# at a", "get x at b"}, 2}, other;
-
-    tuning.watched_key = NO_KEY; /* Nobody looks at the messages. */
-    print_command(OPENING);
-    story_run_command(OPENING);
+/* Print the first command of all our stories, and run it. */
+static void open_with(const char *command) {
+    print_command(command);
+    story_run_command(command);
     signal(SIGVTALRM, SIG_IGN); /* From now on, time passes only in children. */
+}
 
-    /* Faults excuse any error, so a server that does nothing right would pass
-     * the random stories. We first try a plain write and a read. */
-    bool has_found = goes_wrong(&best);
+/* Try the commands in a file. Return true if they go wrong, and shrink them. */
+static bool try_trial(struct story *story) {
+    FILE *file = fopen(search.trial_path, "r");
+    char opening[COMMAND_BYTES];
+
+    if (file == nullptr || fscanf(file, "> %47[^\n] ", opening) != 1)
+        errx(1, "%s does not begin with a command", search.trial_path);
+    while (story->count < COMMANDS_MAX &&
+           fscanf(file, "> %47[^\n] ", story->commands[story->count]) == 1)
+        story->count++;
+    fclose(file);
+    open_with(opening);
+    if (!goes_wrong(story))
+        return false;
+    shrink(story);
+    return true;
+}
+
+/* Try random stories. Return true if one goes wrong, and give `best` a short
+ * one that does. */
+static bool try_at_random(struct story *best) {
+    struct story other;
+
+    /* The simplest story of all is the best one, if it goes wrong. */
+    open_with(OPENING);
+    *best = (struct story){{"put x=# at a", "get x at b"}, 2};
+    bool has_found = goes_wrong(best);
     for (long count = 1; !has_found; count++) {
-        has_found = find(&best);
-        if (!has_found && time(nullptr) >= *(time_t *)deadline) {
+        has_found = find(best);
+        if (!has_found && (count >= search.tries || !has_time())) {
             fprintf(stderr, "None of %ld stories went wrong.\n", count);
-            exit(0);
+            return false;
         }
     }
 
     /* A story may have come to its fault by a detour that shrinking cannot
      * remove. We count the further tries, so that all machines choose alike. */
-    for (int i = 0; i < FURTHER_TRIES && best.count > SHORT_COUNT; i++)
-        if (find(&other) && other.count < best.count)
-            best = other;
-    for_each_command(&best, print_command);
+    long tries = MIN(search.tries, FURTHER_TRIES);
+    for (long i = 0; i < tries && best->count > SHORT_COUNT && has_time(); i++)
+        if (find(&other) && other.count < best->count)
+            *best = other;
+    return true;
+}
+
+/* This fiber does a search. It prints the commands of a counterexample and
+ * exits with CHECK_FAILED, or else exits with 0. */
+void *counterexample_search(void *argument) {
+    struct story story = {};
+
+    search = *(struct search *)argument;
+    tuning.watched_key = NO_KEY; /* Nobody looks at the messages. */
+    bool has_found = search.trial_path != nullptr ? try_trial(&story)
+                                                  : try_at_random(&story);
+    if (!has_found)
+        exit(0);
+    for_each_command(&story, print_command);
     exit(CHECK_FAILED);
 }

@@ -10,6 +10,8 @@
  *   FAILURES=n      Stop after n failures (default: 10).
  *   STORY=file      Tell a story instead; see story.c.
  *   SEARCH=n        Search for a counterexample instead, for n seconds.
+ *                   TRIAL=file tries only that story, TRIES=n only n random
+ *                   ones, and STAGE=n only the faults of that stage of the lab.
  */
 #include "sim.h"
 
@@ -178,12 +180,15 @@ int main(int argc, char **argv) {
     if (argc != 2)
         errx(2, "usage: sim SERVER.so");
     setvbuf(stdout, nullptr, _IOLBF, 0);
+    setenv("SERVER", argv[1], 1); /* For crash_place(). */
     FOR_EACH_MACHINE(m)
         server_load(m, argv[1]);
     counters = shared_memory(COUNTERS_MAX * sizeof *counters);
     culprit = shared_memory(sizeof *culprit);
     if (getenv("SEARCH") != nullptr)
-        story_search(began_at + setting("SEARCH", 0));
+        story_search((struct search){
+            began_at + setting("SEARCH", 0), getenv("TRIAL"),
+            setting("TRIES", INT32_MAX), setting("STAGE", INT32_MAX)});
     if (getenv("STORY") != nullptr)
         story_main(getenv("STORY"), setting("HAS_BUG", 0) != 0);
     seed = setting("SEED", 0);

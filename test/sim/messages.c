@@ -9,11 +9,20 @@
  *     |- - STORE x=2 - - - - - - - - - - -| held back
  *     |                 |=== STORE x=2 ==>| repair
  *
+ * In detail, it also draws the versions, the messages of a node to itself, and
+ * the holders that an operation has after each reply:
+ *
+ *     o STORE v2 x=2    |                 |
+ *     |<--- HAVE v2 ----|                 | (holders of v2: b)
+ *
  * The trace of a random run lists the messages about the key that has failed.
  */
 #include "sim.h"
 
-bool draws_messages, needs_heading;
+#include <math.h>
+
+enum drawing drawing;
+bool needs_heading;
 
 static struct letter *letters; /* All that have been sent, the newest first. */
 
@@ -26,13 +35,64 @@ static const char *record_text(const struct letter *letter) {
     return "none";
 }
 
+/* Return a name like "v2" for a version of a key. The numbers are in the order
+ * of the times, so a version that is made later, but has an earlier time, gets
+ * one like v0.5. Another nonce with the same time gets v2'. */
+const char *version_name(int key, struct stamp version) {
+    static struct named_version {
+        struct named_version *next;
+        struct stamp version;
+        double number;
+        char name[24];
+    } *known[KEYS];
+    double below = 0, above = INFINITY;
+    int tie_count = 0;
+
+    if (version.time == 0)
+        return "v0";
+    for (struct named_version *n = known[key]; n != nullptr; n = n->next) {
+        if (is_same(n->version, version))
+            return n->name;
+        if (n->version.time <= version.time)
+            below = MAX(below, n->number);
+        if (n->version.time >= version.time)
+            above = MIN(above, n->number);
+        if (n->version.time == version.time)
+            tie_count++;
+    }
+
+    struct named_version *n = malloc(sizeof *n);
+    double number = isinf(above) ? below + 1 : (below + above) / 2;
+    *n = (struct named_version){known[key], version, number, ""};
+    snprintf(n->name, sizeof n->name, "v%g%.*s", number, tie_count, "''''''");
+    known[key] = n;
+    return n->name;
+}
+
+static bool is_reply(const struct letter *l) {
+    return is(l->verb, "HAVE") || is(l->verb, "RECORD");
+}
+
 /* Print a message like "STORE x=1", and return the text. */
 static char *letter_print(char *text, const struct letter *l) {
     const char *subject = key_names[l->key];
 
-    if (!is(l->verb, "QUERY") && !is(l->verb, "FETCH"))
+    if (is_reply(l) || is(l->verb, "STORE"))
         subject = tuning.is_story ? record_text(l) : version_text(l->version);
     sprintf(text, "%s %s", l->verb, subject);
+    return text;
+}
+
+/* Print a message like "STORE v1 x=1" or "HAVE v1", and return the text. */
+static char *letter_print_in_detail(char *text, const struct letter *l) {
+    const char *version = version_name(l->key, l->version);
+
+    if (is(l->verb, "HAVE"))
+        sprintf(text, "%s %s", l->verb, version);
+    else if (l->record[0] != '\0')
+        sprintf(text, "%s %s %s", l->verb, version, l->record);
+    else
+        letter_print(text, l);
     return text;
 }
 
@@ -64,18 +124,9 @@ static void draw_label(char *gap, int width, char *label) {
     memcpy(gap + start, label, (size_t)len);
 }
 
-/* Draw a message, and a note beside it. Until the message has arrived, its line
- * is broken and has no head. */
-static void draw(const struct letter *l, const char *note) {
-    char line[256], label[64];
-
-    if (!draws_messages)
-        return;
-    draw_columns(line, true);
-    if (needs_heading)
-        story_print(line, false);
-    needs_heading = false;
-
+/* Draw a message between two nodes into a line. Until the message has arrived,
+ * its arrow is broken and has no head. */
+static void draw_arrow(char *line, const struct letter *l, char *label) {
     int pitch = draw_columns(line, false);
     int from = (int)(l->from - machines) * pitch;
     int to = (int)(l->to - machines) * pitch;
@@ -89,8 +140,68 @@ static void draw(const struct letter *l, const char *note) {
     if (l->has_arrived && from > to)
         line[to + 1] = '<';
     char *gap = from < to ? &line[from + 1] : &line[from - pitch + 2];
-    draw_label(gap, pitch - 2, letter_print(label, l));
+    draw_label(gap, pitch - 2, label);
+}
+
+/* Draw a node's message to itself into a line, as a circle in its column. */
+static void draw_circle(char *line, const struct letter *l, const char *label) {
+    int pitch = draw_columns(line, false);
+    char *column = &line[(l->from - machines) * pitch];
+
+    if (column[1] == '\0') {
+        sprintf(column, "o %s", label);
+        return;
+    }
+    column[0] = 'o';
+    memcpy(column + strlen("o "), label, MIN(strlen(label), (size_t)pitch - 2));
+}
+
+/* Details would drown in the queries of repairs, so they have only those
+ * messages of a repair that change a replica. */
+static bool is_drawn(const struct letter *l) {
+    switch (drawing) {
+    case PLAIN: return l->from != l->to;
+    case IN_DETAIL: return !l->is_repair || is(l->verb, "STORE");
+    default: return false;
+    }
+}
+
+/* Draw a message, and a note beside it. */
+static void draw(const struct letter *l, const char *note) {
+    char line[256], label[96];
+
+    if (!is_drawn(l))
+        return;
+    draw_columns(line, true);
+    if (needs_heading)
+        story_print(line, false);
+    needs_heading = false;
+
+    if (drawing == IN_DETAIL)
+        letter_print_in_detail(label, l);
+    else
+        letter_print(label, l);
+    if (l->from == l->to)
+        draw_circle(line, l, label);
+    else
+        draw_arrow(line, l, label);
     story_print(strcat(line, note), true);
+}
+
+/* In detail, a reply is drawn only when its effect is known. */
+static struct letter undrawn_reply;
+
+static const char *arrival_note(const struct letter *l) {
+    if (now > l->sent_at + settings.network_delay)
+        return " late";
+    return l->is_repair ? " repair" : "";
+}
+
+static void draw_arrival(const struct letter *l) {
+    if (drawing == IN_DETAIL && is_reply(l))
+        undrawn_reply = *l;
+    else
+        draw(l, arrival_note(l));
 }
 
 /* This fiber draws a message that has not arrived when it was due. */
@@ -113,11 +224,25 @@ static void letter_trace(const struct letter *l) {
 
 /* ---- The server reports to these functions. */
 
-/* A diagram leaves out what a node replies to itself, but a trace has it. */
-void letter_on_own_reply(struct letter l) {
+void letter_on_own_message(struct letter l) {
     l.from = l.to = this_machine;
     l.sent_at = now;
     letter_trace(&l);
+
+    /* Versions are numbered as they are made, even if they are not drawn. */
+    version_name(l.key, l.version);
+    draw_arrival(&l);
+}
+
+/* Draw the reply that has just arrived, with what it has done. */
+void letter_on_effect(const char *effect) {
+    char note[96];
+
+    if (undrawn_reply.verb == nullptr)
+        return;
+    sprintf(note, "%s (%s)", arrival_note(&undrawn_reply), effect);
+    draw(&undrawn_reply, note);
+    undrawn_reply = (struct letter){};
 }
 
 void letter_on_send(int fd, struct letter letter) {
@@ -138,6 +263,7 @@ void letter_on_send(int fd, struct letter letter) {
 
     if (!tuning.is_story)
         return;
+    version_name(l->key, l->version);
     sprintf(text, "%c -> %c %s is sent", l->from->name, l->to->name,
             letter_print(label, l));
     if (story_awaits(text))
@@ -159,8 +285,5 @@ void letter_on_arrival(int fd) {
         return;
     l->has_arrived = true;
     letter_trace(l);
-    if (now > l->sent_at + settings.network_delay)
-        draw(l, " late");
-    else
-        draw(l, l->is_repair ? " repair" : "");
+    draw_arrival(l);
 }

@@ -113,6 +113,7 @@ void report(int key, const struct operation *op, const char *format, ...) {
 /* assert() calls this function of the C library, which we replace. */
 void __assert_fail(const char *condition, const char *file, unsigned line,
                    const char *function) {
-    fail("%c fails the assertion in %s(), %s:%u: %s",
-         MAX(this_machine->name, '-'), function, file, line, condition);
+    fail("%c fails the assertion in %s(), %s:%u: %s%s",
+         MAX(this_machine->name, '-'), function, file, line, condition,
+         strstr(file, "estoraje.c") != nullptr ? crash_place() : "");
 }
