@@ -122,6 +122,22 @@ $(SIM)/server.so: $(PROGRAM) test/sim/server.[ch] test/sim/build.sh \
 	@$(ANNOUNCE) && CC='$(CC)' test/sim/build.sh estoraje.c $(@D) -O2 -g $(SIM_CHECKS)
 .PHONY: story stories counterexample sim mutants test-counterexample
 
+# ---- The lab. lab/README.md describes it.
+
+lab: $(SIM)/sim ## Write the algorithm yourself, and have it graded
+	@CC='$(CC)' test/lab/lab.sh grade $<
+lab-hint: ## Get a hint for the last failure in the lab
+	@test/lab/lab.sh hint
+lab-start: $(SIM)/sim ## Start a real cluster on your code (lab-stop stops it)
+	@$(NEED) etcd:etcd-server
+	@CC='$(CC)' test/lab/lab.sh start $<
+lab-stop:
+	@test/lab/lab.sh stop
+test-lab: $(SIM)/sim
+	@$(NEED) etcd:etcd-server
+	@CC='$(CC)' test/lab/test.sh $<
+.PHONY: lab lab-hint lab-start lab-stop test-lab
+
 # ---- The commands in our documents. Each script in ops/ is a suite.
 
 OPS_TARGETS := $(patsubst test/ops/%.sh,test-%,$(wildcard test/ops/*.sh))

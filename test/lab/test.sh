@@ -1,0 +1,138 @@
+#!/bin/sh
+# make test-lab: Check that the lab's grader passes what is right, and nothing else.
+# It works in directories of its own, and leaves a student's files alone.
+#
+# Usage: test.sh SIM
+set -u
+. test/lab/stages.sh
+SIM=$1
+mkdir -p build && scratch=$(mktemp -d build/lab-test-XXXXXX) || exit 1
+trap 'use cluster; lab stop >/dev/null; rm -rf "$scratch"' EXIT
+trap 'exit 1' HUP INT TERM
+
+lab() { test/lab/lab.sh "$@"; }
+
+# use NAME: Go on as a student of that name.
+use() {
+    export LAB_WORK="$scratch/$1/work" LAB_BUILD="$scratch/$1/build"
+    output=$scratch/$1/output
+    mkdir -p "$LAB_WORK"
+}
+
+fail() {
+    cat "$output"
+    echo "FAILED: $1"
+    exit 1
+}
+
+# says PATTERN: The last output must have such a line.
+says() { grep -Eq -- "$1" "$output" || fail "nothing matches $1"; }
+
+# solve SOURCE: Take the bodies of all stages from a server.
+solve() {
+    for each in $STAGES; do
+        find_functions whole "$(functions_of "$each")" "$1" >"$LAB_WORK/$each.c" || exit 1
+    done
+}
+
+# A student gets each stage in turn. It fails while empty, and passes with its real bodies.
+test_stages() {
+    use real
+    for stage in $STAGES; do
+        lab grade "$SIM" >"$output" || fail "the stages before $stage do not pass"
+        says "is in $LAB_WORK/$stage.c"
+        LAB_SECONDS=0 lab grade "$SIM" >"$output" && fail "an empty $stage passes"
+        says "^Stage ${stage%%-*} fails"
+        says '<== WRONG'
+        print_skeleton "$stage" | cmp - "$LAB_WORK/$stage.c" || fail "$stage has been changed"
+        find_functions whole "$(functions_of "$stage")" estoraje.c >"$LAB_WORK/$stage.c"
+    done
+    lab grade "$SIM" >"$output" || fail 'the real bodies do not pass'
+    says '^All stages pass'
+    echo 'Empty stages fail, and the real bodies pass.'
+}
+
+# The cluster must run the student's code, so that code leaves a line in its logs.
+test_other_style() {
+    use cluster
+    lab start "$SIM" >"$output" && fail 'a cluster starts although no stage has passed'
+    awk -v work="$LAB_WORK" '$2 == "Stage" { file = work "/" $3 ".c" } file { print >file }' \
+        test/lab/other-style.txt
+    sed -i 's/^    op_seal_draft(op);/& say("chosen in another style");/' "$LAB_WORK/1-register.c"
+
+    port=$((20000 + $$ % 1000 * 10))
+    PORT=$port lab start "$SIM" >"$output" || fail 'a solution in another style does not pass'
+    says 'make lab-stop'
+    [ "$(curl -q -fsS --noproxy '*' -d hello localhost:$port/x --next \
+        -fsS --noproxy '*' localhost:$((port + 1))/x)" = hello ] || fail 'the cluster does not work'
+    grep -q 'chosen in another style' "$LAB_WORK/cluster/data/node1.log" ||
+        fail "the cluster does not run the student's code"
+    lab stop >"$output" || fail 'the cluster does not stop'
+    says 'has stopped'
+    echo 'A solution in another style passes, and runs a real cluster.'
+}
+
+# Each mutant that changes a stage's functions must fail that stage, with a hint.
+test_mutants() {
+    use sound && solve estoraje.c
+    sound=$LAB_WORK
+    use mutant
+    caught=''
+    # shellcheck disable=SC2013 # A name is one word.
+    for mutant in $(sed -n 's/^mutant \([^ ]*\).*/\1/p' test/sim/mutants.list); do
+        test/sim/mutants.sh --plant "$mutant" "$scratch/mutant.c" >/dev/null || exit 1
+        solve "$scratch/mutant.c"
+        for stage in $STAGES; do
+            ! cmp -s "$sound/$stage.c" "$LAB_WORK/$stage.c" || continue
+            LAB_SECONDS=0 lab grade "$SIM" "$stage" >"$output" && fail "$stage misses $mutant"
+            says '<== WRONG'
+            ! grep -q 'earlier files' "$output" || fail "$stage blames earlier stages for $mutant"
+            lab hint | grep -q '?' || fail "there is no hint for $mutant"
+            caught="$caught $mutant"
+        done
+    done
+    [ "$(echo "$caught" | wc -w)" -ge 20 ] || fail "only these mutants are in the lab:$caught"
+    echo "The grader catches these mutants:$caught"
+}
+
+# breaks STATEMENT PATTERN: With that statement in line 2 of stage 1, we must say so.
+breaks() {
+    solve estoraje.c
+    sed -i "1a $1" "$LAB_WORK/1-register.c"
+    LAB_SECONDS=0 lab grade "$SIM" >"$output" && fail "stage 1 passes with $1"
+    says "$2"
+}
+
+test_messages() {
+    use careless
+    place="$LAB_WORK/1-register.c:2"
+    breaks 'int missing_semicolon' "^$LAB_WORK/1-register.c:[23]:.*error: "
+    breaks 'assert(a.time == 17);' "fails the assertion in is_older.*$place: a.time == 17"
+    breaks '*(volatile int *)a.time = 1;' "crashes \(Segmentation fault\), at $place "
+    breaks 'while (true) a.time++;' "is in an endless loop, at $place "
+    breaks 'is_older(a, b);' "crashes .*, at $LAB_WORK/1-register.c:[12] "
+
+    : >"$LAB_WORK/1-register.c"
+    lab grade "$SIM" >"$output" && fail 'a file without functions passes'
+    says 'must define these functions:.* write_choose'
+
+    # This mistake of stage 1 shows only in stage 5.
+    solve estoraje.c
+    sed -i 's/time = MAX.*/time = op->version.time + 1;/' "$LAB_WORK/1-register.c"
+    LAB_SECONDS=0 lab grade "$SIM" 5-forgetting >"$output" && fail 'a version may ignore the clock'
+    says 'one of your earlier files'
+
+    # A failure is short, and has a sentence and a diagram.
+    test/sim/mutants.sh --plant write-back "$scratch/careless.c" >/dev/null && solve "$scratch/careless.c"
+    lab grade "$SIM" 2-linearizability >"$output" && fail 'a read need not write back'
+    says '^A client read x=1 at ., after a read at . had returned x=2\.$'
+    says "o HAVE v2 .*holders of v2: "
+    [ "$(sed -n '/in short/,$p' "$output" | grep -c '^>')" -le 10 ] || fail 'the story is long'
+    echo "Errors, crashes and endless loops name the student's line."
+}
+
+# Both halves take about equally long.
+(test_stages && test_messages) &
+(test_other_style && test_mutants)
+status=$?
+wait $! && [ $status = 0 ]
