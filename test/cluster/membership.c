@@ -504,3 +504,29 @@ TEST_CASE(dead_node_keeps_its_size_and_its_replacement_does_not_inherit_it) {
     node_spawn(d);
     WAIT_UNTIL(status_has_sizes("c", 0, node_metric(a, "live_bytes")));
 }
+
+/* The links to c need descriptors, which idle clients must give up. */
+TEST_CASE(join_at_the_limit_on_clients_spares_an_old_upload) {
+    FILE *idle[440];
+
+    cluster_create();
+    a->prefix = "sh -c 'ulimit -n 400 && exec \"$@\"' sh";
+    cluster_add("ab");
+    FILE *upload = http_start(a, "PUT /key", "Content-Length: 2\r\n", nullptr);
+    http_print(upload, "1");
+    for (size_t i = 0; i < 400; i++)
+        idle[i] = http_connect(a);
+    sleep_ms(MOMENT_MS);
+    node_start(c);
+    sleep_ms(2 * MOMENT_MS);
+    for (size_t i = 400; i < COUNT(idle); i++)
+        idle[i] = http_connect(a);
+    sleep_ms(MOMENT_MS);
+
+    http_print(upload, "2");
+    assert_int_equal(http_receive(upload, false).status, 200);
+    http_send(upload, "GET /key", "", nullptr, 0);
+    expect_body(http_finish(upload), 200, "12", 2);
+    for (size_t i = 0; i < COUNT(idle); i++)
+        fclose(idle[i]);
+}

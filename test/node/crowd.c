@@ -71,6 +71,7 @@ TEST_CASE(idle_clients_are_parked_counted_and_served) {
     WAIT_UNTIL(is_parked(node));
     crowd_close();
     WAIT_UNTIL(client_count(node) == 0);
+    WAIT_UNTIL(node_statistic(node, "status", "Threads:") < 60);
     setrlimit(RLIMIT_NOFILE, &usual);
 }
 
