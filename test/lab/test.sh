@@ -122,6 +122,11 @@ test_messages() {
     LAB_SECONDS=0 lab grade "$SIM" 5-forgetting >"$output" && fail 'a version may ignore the clock'
     says 'one of your earlier files'
 
+    solve estoraje.c
+    sed -i 's/confirmed_at + GRACE/e->version.time + GRACE/' "$LAB_WORK/5-forgetting.c"
+    LAB_SECONDS=0 lab grade "$SIM" 5-forgetting >"$output" && fail 'the grace period may begin early'
+    says '^A client read x=1 at c, after'
+
     # A failure is short, and has a sentence and a diagram.
     test/sim/mutants.sh --plant write-back "$scratch/careless.c" >/dev/null && solve "$scratch/careless.c"
     lab grade "$SIM" 2-linearizability >"$output" && fail 'a read need not write back'
