@@ -109,13 +109,26 @@ pass_stories() {
     search STAGE="${1%%-*}" TRIES="$LAB_TRIES"
 }
 
+# Wrong code may send thousands of messages. Keep the first and the last of a command.
+shorten() {
+    awk 'function flush(i) {
+            for (i = 1; i <= count; i++)
+                if (i <= 30 || i > count - 5) print lines[i]
+                else if (i == 31) print "  ... " count - 35 " more lines ..."
+            count = 0
+        }
+        /^>/ { flush(); print; next }
+        { lines[++count] = $0 }
+        END { flush() }'
+}
+
 # explain STAGE: The short story comes last, where it stays on the screen.
 explain() {
     sed '1a\
 > messages in detail' "$BUILD/story" >"$BUILD/detailed"
     echo "$(title "$1") fails. These are the messages of a story that goes wrong:"
     echo
-    tell "$BUILD/detailed"
+    tell "$BUILD/detailed" | shorten
     printf '\n%s\n\n' 'The same story, in short:'
     tell "$BUILD/story"
     echo

@@ -112,6 +112,13 @@ test_messages() {
     breaks 'while (true) a.time++;' "is in an endless loop, at $place "
     breaks 'is_older(a, b);' "crashes .*, at $LAB_WORK/1-register.c:[12] "
 
+    # This read fetches again and again, until its time is up.
+    solve estoraje.c
+    sed -i 's/op->version.time == 0 ? DONE : //' "$LAB_WORK/1-register.c"
+    LAB_SECONDS=0 lab grade "$SIM" >"$output" && fail 'a read may fetch the version 0'
+    says 'a gives up while [A-Z]+; answered: '
+    [ "$(wc -l <"$output")" -le 80 ] || fail 'the diagram is endless'
+
     : >"$LAB_WORK/1-register.c"
     lab grade "$SIM" >"$output" && fail 'a file without functions passes'
     says 'must define these functions:.* write_choose'
