@@ -113,8 +113,8 @@ pass_stories() {
 shorten() {
     awk 'function flush(i) {
             for (i = 1; i <= count; i++)
-                if (i <= 30 || i > count - 5) print lines[i]
-                else if (i == 31) print "  ... " count - 35 " more lines ..."
+                if (i <= 25 || i > count - 10) print lines[i]
+                else if (i == 26) print "  ... " count - 35 " more lines ..."
             count = 0
         }
         /^>/ { flush(); print; next }

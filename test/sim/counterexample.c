@@ -205,7 +205,7 @@ static bool simplify(struct story *story, int index, enum change change) {
     switch (change) {
     case LEAVE_OUT:
         story->count--;
-        memmove(command, story->commands[index + 1],
+        memmove(command, story->commands + index + 1,
                 (size_t)(story->count - index) * COMMAND_BYTES);
         return true;
     case AWAIT_RESPONSE:
@@ -268,7 +268,7 @@ static bool try_trial(struct story *story) {
 
     if (file == nullptr || fscanf(file, "> %47[^\n] ", opening) != 1)
         errx(1, "%s does not begin with a command", search.trial_path);
-    while (story->count < COMMANDS_MAX &&
+    while (story->count < COMMANDS_MAX - 1 &&
            fscanf(file, "> %47[^\n] ", story->commands[story->count]) == 1)
         story->count++;
     fclose(file);
