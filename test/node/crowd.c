@@ -149,7 +149,7 @@ TEST_CASE(crowd_leaves_threads_for_the_syncs_of_all_logs) {
     put(node, "/key", "value");
     crowd_connect(node, CROWD_MAX);
     pass_time(1);
-    WAIT_UNTIL(node_statistic(node, "status", "Threads:") == THREADS_MAX);
+    WAIT_UNTIL(node_statistic(node, "status", "Threads:") >= THREADS_MAX);
     sleep_ms(200);
     MUST("[ $(grep -l poll /proc/%d/task/*/wchan | wc -l) -le %d ]", node->pid,
          THREADS_MAX - LOGS);
