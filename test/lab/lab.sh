@@ -12,7 +12,7 @@
 # shellcheck disable=SC2046,SC2086 # Lists of stages are split into words.
 set -u
 . test/lab/stages.sh
-WORK=${LAB_WORK:-test/lab/work}
+WORK=${LAB_WORK:-test/lab/mine}
 BUILD=${LAB_BUILD:-build/lab}
 CLUSTER=$WORK/cluster
 : "${CC:=cc}" "${LAB_SECONDS:=30}" "${LAB_TRIES:=400}"

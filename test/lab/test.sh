@@ -14,7 +14,7 @@ lab() { test/lab/lab.sh "$@"; }
 
 # use NAME: Go on as a student of that name.
 use() {
-    export LAB_WORK="$scratch/$1/work" LAB_BUILD="$scratch/$1/build"
+    export LAB_WORK="$scratch/$1/mine" LAB_BUILD="$scratch/$1/build"
     output=$scratch/$1/output
     mkdir -p "$LAB_WORK"
 }
@@ -56,7 +56,7 @@ test_stages() {
 test_other_style() {
     use cluster
     lab start "$SIM" >"$output" && fail 'a cluster starts although no stage has passed'
-    awk -v work="$LAB_WORK" '$2 == "Stage" { file = work "/" $3 ".c" } file { print >file }' \
+    awk -v directory="$LAB_WORK" '$2 == "Stage" { file = directory "/" $3 ".c" } file { print >file }' \
         test/lab/other-style.txt
     sed -i 's/^    op_seal_draft(op);/& say("chosen in another style");/' "$LAB_WORK/1-register.c"
 

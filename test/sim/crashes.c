@@ -16,7 +16,7 @@ constexpr int FRAMES_MAX = 48;
 constexpr int64_t CHECK_INTERVAL = 300 * MS;
 constexpr int CHECKS_MAX = 40;
 
-/* Return a text like ", in work/1-register.c:17", or "". It names the innermost
+/* Return a text like ", at mine/1-register.c:17", or "". It names the innermost
  * call on the stack that is in a file below the directory $OWN_CODE. */
 const char *crash_place(void) {
     static char text[512];

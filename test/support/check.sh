@@ -76,9 +76,9 @@ is_refused KEY_MAX 2048 FIRST_LINE_MAX
 is_refused TYPE_MAX 1023 FIRST_LINE_MAX
 
 # A student's files are not ours to check.
-sources=$(find ./*.[ch] test bench -name '*.[ch]' | grep -v ^test/lab/work/)
+sources=$(find ./*.[ch] test bench -name '*.[ch]' | grep -v ^test/lab/mine/)
 scripts=$({ find .ci .ops test bench -name '*.sh' &&
-    grep -rIlE '^#!/bin/(ba)?sh' .ci .ops test bench; } | grep -v ^test/lab/work/ | sort -u)
+    grep -rIlE '^#!/bin/(ba)?sh' .ci .ops test bench; } | grep -v ^test/lab/mine/ | sort -u)
 
 # server.c needs a file that test/sim/build.sh makes.
 for file in $(echo "$sources" | grep '^[a-z]*/.*c$' | grep -v sim/server.c); do
