@@ -371,7 +371,7 @@ TEST_CASE(view_or_log_of_another_version_is_refused_as_that) {
     const char *const files[][2] = {{"view", "estoraje 6 and so on"},
                                     {"view", "estoraje 50 and so on"},
                                     {"07.data", "estoraje 7 and so on"}};
-    const char *advice = "run that version, or see .ops/CHANGELOG.md";
+    const char *advice = "or see the changelog, which `man estoraje` names";
 
     cluster_create();
     for (size_t i = 0; i < COUNT(files); i++) {
