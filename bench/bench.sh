@@ -346,7 +346,7 @@ case_volumes() {
     measure_sustained 1 write 'a hard disk' 200 5
 }
 
-# ---- Durable writes of all kinds, beside another build of estoraje.
+# ---- Reads and durable writes of all kinds, beside another build of estoraje.
 
 run_baseline() { load "$baseline_nodes" "$1" "$2"; }
 
@@ -362,9 +362,7 @@ start_baseline() {
 # measure_baseline LABEL NODES [OPERATIONS_PER_SECOND LATENCY_MS]
 # Each load is a mode, the clients, the keys and the bytes of a value.
 measure_baseline() {
-    for kind in ${LOADS:-write/1/5000/1024 write/60/5000/20 write/60/5000/1024 \
-        write/60/1/1024 insert/60/5000/1024 write/999/5000/1024 write/1/500/30000 \
-        write/60/500/8192 write/60/500/30000 write/60/500/100000 write/6/64/$MIB}; do
+    for kind in ${LOADS:-$loads}; do
         IFS=/ read -r mode clients keys value_bytes <<END
 $kind
 END
@@ -375,6 +373,10 @@ END
         fi
         start_estoraje "$2"
         start_baseline "$2"
+        if [ "$mode" = read ]; then
+            fill 1 "$keys" "$value_bytes"
+            fill 11 "$keys" "$value_bytes"
+        fi
         compare "${mode}s/s on $1, $clients clients, $keys keys of $value_bytes bytes" \
             "$mode" "$clients" estoraje baseline
     done
@@ -382,10 +384,15 @@ END
 
 case_baseline() {
     [ -x "${BASELINE-}" ] || fail 'the case baseline needs an executable as BASELINE'
+    writes="write/1/5000/1024 write/60/5000/20 write/60/5000/1024 write/60/1/1024
+        insert/60/5000/1024 write/999/5000/1024 write/1/500/30000 write/60/500/8192
+        write/60/500/30000 write/60/500/100000 write/6/64/$MIB"
+    loads="read/1/5000/1024 read/60/5000/1024 read/63/1/4096 read/501/1/61440 read/9/1/$MIB $writes"
     run_seconds=2
     measure_baseline 'this disk' 1
     measure_baseline 'this disk' 3
 
+    loads=$writes
     begin 1
     mount_volume 1 3000 1 || return 0 # slowdisk.sh has printed the reason.
     measure_baseline 'a cloud volume' 1 3000 1
