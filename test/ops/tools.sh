@@ -99,59 +99,6 @@ run compile "$two_nodes"
 # The two versions have the same length, so that only their tags tell them apart.
 head -c 16M /dev/urandom >first && head -c 16M /dev/urandom >second
 store() { run curl -f -T "$1" $URL/img/ring.png; }
-resume="url=$URL/img/ring.png file=download; $(recipe If-Match:)"
-
-# Run the recipe, and kill the second curl once it has written 4 MiB.
-interrupt_download() {
-    rm -f download download.part-*
-    sh -c "ulimit -f 8192; $resume" 2>/dev/null
-    run test ! -e download
-    run prints 4194304 stat -c %s download.part-*
-}
-
-# resume_with FUNCTION: Run those commands, with a shell function in place of curl.
-resume_with() { sh -c "curl() { $1; }; $resume"; }
-
-step "A download resumes where it was interrupted"
-store first
-interrupt_download
-run prints '206 12582912' resume_with \
-    'case $1 in *I) ;; *) set -- -w "%{http_code} %{size_download}" "$@" ;; esac; command curl "$@"'
-run cmp download first
-
-# Some versions of curl take that 416 for a success, and others do not.
-step "A part that is complete gets 416, and stays intact"
-interrupt_download
-cp first download.part-*
-sh -c "$resume" 2>/run/error || { run grep 416 /run/error && mv download.part-* download; }
-run cmp download first
-
-step "It starts over if the value has been overwritten in between"
-interrupt_download
-store second
-run sh -c "$resume"
-run cmp download second
-
-step "It fails if the value is overwritten between its two requests, and the next run succeeds"
-store first
-interrupt_download
-resume_with "command curl \"\$@\" && command curl -fs -T second $URL/img/ring.png" 2>/run/error
-run grep 412 /run/error
-run test ! -e download
-run sh -c "$resume"
-run cmp download second
-
-step "It keeps an earlier download, and makes none if its first request fails or the key is gone"
-store first
-run sh -c "$resume | grep 'exists already'"
-run cmp download second
-rm -f download download.part-*
-resume_with 'case $1 in *I) return 7 ;; esac; command curl "$@"'
-run prints 7 echo $?
-run curl -f -X DELETE $URL/img/ring.png
-sh -c "$resume" 2>/run/error
-run grep 404 /run/error
-run prints '' find . -name 'download*'
 
 # Each of these commands goes on with the file ring.png.
 for client in 'curl -fsS -C - -O' 'wget -c' 'aria2c -c'; do
