@@ -50,16 +50,16 @@ done
 gcc $FLAGS -D_XOPEN_SOURCE=700 -Werror -fsyntax-only ring.c
 
 # The manual page must have the same flags as -help, in the same order.
-mandoc -T lint .ops/estoraje.1
+mandoc -T lint -W warning .ops/*.1
 build/checked -help | sed -n 's/^  \(-[a-zA-Z]*\(, -[a-zA-Z]*\)*\).*/\1/p' >build/flags
 sed -n '/^\.It Fl /{ s/^\.It Fl /-/; s/ , /, -/g; s/ Ar .*//; p; }' .ops/estoraje.1 |
     diff build/flags - || { echo 'The flags in .ops/estoraje.1 differ from -help.' && exit 1; }
 
 # groff may print a plain - or ~ as a character that is not ASCII. So the example
 # and the names of files, which readers paste, must not have those.
-if sed -n '/^\.Bd -literal/,/^\.Ed/{ /^\.Bd/!p; }; /^\..*Pa /p' .ops/estoraje.1 |
+if sed -n '/^\.Bd -literal/,/^\.Ed/{ /^\.Bd/!p; }; /^\..*Pa /p' .ops/*.1 |
     grep -E '(^|[^\])-|~'; then
-    printf '%s\n' 'In these lines of .ops/estoraje.1, write \- for - and \(ti for ~.' && exit 1
+    printf '%s\n' 'In these lines of the manual pages, write \- for - and \(ti for ~.' && exit 1
 fi
 
 # is_refused CONSTANT VALUE ADVICE: The compiler says what else must hold.
