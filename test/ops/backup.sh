@@ -273,34 +273,32 @@ run prints 200 grep -cx good $backup
 on c 'systemctl start estoraje'
 eventually is_healthy 'a b c'
 
-step "Trying the backup on a scratch node without IPv6, and getting one prefix back with its TTL"
+step "Getting one prefix back with its TTL, on a machine without IPv6"
 run ip address delete ::1 dev lo
 write_keys a new
 run curl -f -X DELETE 10.0.0.1:8000/photos/1
-
-# The node starts late, so that the block has to wait.
-on e "estoraje() { sleep 1 && exec estoraje \"\$@\"; }; $(code 'prefix='\'photos); $(code 'scratch-XXXXXX')"
-restore=$(code 'before-restore-X')
-on e "backup=$(sed -n 's/^the keys are in //p' /run/output); $restore"
+restore="cd; $(code 'estoraje-restore "')"
+on e "$restore $(code '-prefix photos')"
 run sh -c 'curl -fI 10.0.0.2:8000/photos/1 | grep "^TTL: 8"'
 run has_keys b new
 
-step "A restore merges"
+step "A restore merges, and a dry run changes nothing"
 run curl -f -d later 10.0.0.1:8000/later
+on e "$restore $(code -dry-run)"
+run has_keys b new
 on e "$restore"
 cp /run/output /run/restored
-run grep -x 'imported 201 keys' /run/restored
+run grep 'add 0 keys, overwrite 201 and delete 0' /run/restored
 run has_keys b good
 run prints later curl -s 10.0.0.2:8000/later
 
-step "Restoring the file that it has saved undoes that"
-on e "backup=$(sed -n 's/ has 202 keys$//p' /run/restored); $restore"
+step "The command that it has printed undoes that"
+on e "cd; $(sed -n 's/^  //p' /run/restored)"
 run has_keys b new
 
 step "The survivors win, and only the missing keys come from the backup"
 run curl -f -X DELETE '10.0.0.1:8000/key[1-7]'
-on e "$(code 'merge-XXXXXX')"
-on e "backup=$(sed -n 's/^the keys are in //p' /run/output); $restore"
+on e "$restore $(code -missing)"
 run prints '7 good 193 new' sh -c "curl -s -w '\n' '10.0.0.2:8000/key[1-200]' | uniq -c | xargs"
 
 step "Going back in time, on fewer nodes, and after a backup that has failed"

@@ -27,7 +27,7 @@ salvage() {
     salvaged=$(sed -n 's/^the keys are in //p' /run/output)
     on b "$(code 'touch /var')"
     eventually is_healthy "$1"
-    on a "backup=$salvaged; $(code 'before-restore-X')"
+    on a "cd; backup=$salvaged; $(code 'estoraje-restore "')"
 }
 
 # lose_journal MACHINES: Crash their nodes, delete their journals, and start them again.
@@ -119,7 +119,23 @@ run has_keys b old
 step "make install puts the manual page where man finds it, also for a package"
 on a 'cmp .ops/estoraje.1 /usr/local/share/man/man1/estoraje.1'
 run sh -c 'umask 077 && make install DESTDIR=/run/package PREFIX=/usr'
-run cmp .ops/estoraje.1 /run/package/usr/share/man/man1/estoraje.1
+run prints usr ls /run/package
+for name in estoraje estoraje-backup estoraje-files estoraje-restore; do
+    run /run/package/usr/bin/$name -help
+    run test -s /run/package/usr/share/man/man1/$name.1
+done
+
+step "That page names the installed guide, whose links and examples need no checkout"
+run test -s "/run/package$(sed -n 's/^.Pa \(.*README.md\) .$/\1/p' /run/package/usr/share/man/man1/estoraje.1)"
+share=/run/package/usr/share/estoraje
+run grep -x 'ExecStart=/usr/bin/estoraje .*' $share/estoraje.service
+{
+    cat $share/README.md $share/RECIPES.md $share/CHANGELOG.md | grep -o ']([^#:)]*[#)]' | tr -d '](#)'
+    cat $share/*.md | grep -o '/usr/share/estoraje/[a-z.-]*[a-z]' | cut -d / -f 5
+} | grep -vx estoraje-backup | sort -u >/run/named
+run grep -x haproxy.cfg /run/named
+while read -r name; do run test -e "$share/$name"; done </run/named
+run sh -c '! grep -a "\.ops/" /run/package/usr/bin/*'
 
 step "All users can read what it installs, whatever the umask, and old directories keep their modes"
 run prints '' find /run/package/usr ! -perm -444 -o -type d ! -perm -111

@@ -10,6 +10,7 @@ NEEDS='haproxy openssl zsh ccache'
 balancer=10.0.0.5:8000
 ip address add 10.0.0.5 dev lo && mkdir /run/d/etc/haproxy
 sed -i "s/bind :8000/bind $balancer/" .ops/haproxy.cfg
+on d 'make install'
 
 status() { curl --no-progress-meter -o /dev/null -w '%{http_code}\n' "$@"; }
 signal() { kill "-$1" "$(cat "/run/$2/var/estoraje.pid")"; }
@@ -79,15 +80,15 @@ run prints named curl -s --proxy 10.0.0.5:8002 store.example/key
 
 step "The recipes' rules for HAProxy"
 kill "$(cat /run/8002.pid)"
-for text in 'path_beg /cache/' Allow-Origin txn.type max-age; do recipe "$text"; done >/run/rules
+for text in 'beg /cache/' Allow-Origin txn.type max-age; do recipe "$text"; done >/run/rules
 start_with_rules 8006 127.0.0.1:8100
 
 # has_header PATH PATTERN
 has_header() { curl -sI "10.0.0.5:8006/$1" | tr -d '\r' | grep -ix "$2"; }
-run curl -fsS --fail-early -d x '10.0.0.5:8006/{cache/first,other,cache/later,a.CSS,a.js,releases/1}'
+run curl -fsS --fail-early -d x '10.0.0.5:8006/{cache/first,other,cache/later,cache%2Fb,%63ache/c,a.CSS,a.js,releases/1}'
 run curl -f -H 'Content-Type: text/plain' -d x 10.0.0.5:8006/typed.html
 run has_header cache/first 'TTL: 604[78]..'
-run has_header cache/later 'TTL: 604[78]..'
+for key in later b c; do run has_header cache/$key 'TTL: 604[78]..'; done
 run sh -c '! curl -sI 10.0.0.5:8006/other | grep -i ^TTL'
 run has_header other 'Access-Control-Allow-Origin: https://app.example.com'
 run has_header other 'Access-Control-Expose-Headers: ETag, TTL'
@@ -273,9 +274,49 @@ step "The unit backs up the secured cluster, and only a writer can restore"
 on e "$(code 'enable --now estoraje-backup')"
 on e "$passwords; $(code .netrc)"
 on e "$(code 'restart estoraje-backup') | grep 'Z has [0-9]* keys$'"
-restore="curl -s -w %{http_code} -o /dev/null -T /run/e/var/lib/private/*/estoraje-* $(code '-u writer ')"
-run prints 403 sh -c "$passwords; $(echo "$restore" | sed "s/writer/reader:\$reader/")"
-run prints 200 sh -c "$passwords; $(echo "$restore" | sed "s/writer/writer:\$writer/")"
+eval "$passwords"
+
+# as USER PASSWORD COMMANDS: Run them on e, with the recipe's settings for passwords.
+as() {
+    recipe 'password PASSWORD' | sed "s/writer/$1/; s/PASSWORD/$2/" >/run/e/.netrc
+    enter e "$(recipe 'export CURL_CA_BUNDLE' | sed 's/[$]PWD/"&"/'); cd; $3"
+}
+mkdir /run/e/var/tmp
+restore="estoraje-restore -exact -prefix key /var/lib/private/*/estoraje-2* https://$balancer"
+run curl -f -d added 10.0.0.1:8000/key-added
+as reader "${reader-}" "$restore" >/run/refusal 2>&1 && fail 'a reader can restore'
+run grep '403 this user may only read' /run/refusal
+as writer guess "$restore" >/run/refusal 2>&1 && fail 'a stranger can restore'
+run grep '401.*netrc' /run/refusal
+run as writer "${writer-}" "$restore | grep 'delete 1'"
+run prints 404 status 10.0.0.1:8000/key-added
+
+step "Only a writer can store files there, and a reader can fetch them"
+mkdir -p /run/e/html/guide && echo home >/run/e/html/index.html && echo inner >/run/e/html/guide/index.html
+head -c 17M /dev/urandom >/run/e/html/large
+publish=$(recipe 'put html' | sed 's,10.0.0.5,https://&,')
+as reader "${reader-}" "$publish" >/run/refusal 2>&1 && fail 'a reader can store files'
+run grep 403 /run/refusal
+run as writer "${writer-}" "$publish"
+run as reader "${reader-}" "estoraje-files get https://$balancer/site/docs-1.0 copy && diff -r html copy"
+
+step "The web site has the passwords and no sandbox, only reads, and reaches no other key"
+recipe 'frontend site' | sed 's/bind :8001/bind 10.0.0.5:8011/' >>/run/d/etc/haproxy/haproxy.cfg
+on d "$(code 'systemctl reload haproxy')"
+site=https://10.0.0.5:8011
+visit() { curl -s --cacert estoraje.crt -u "writer:${writer-}" "$@"; }
+eventually prints home visit $site/docs-1.0/
+run prints inner visit "$site/docs-1.0/guide/?q=search"
+run prints 401 status --cacert estoraje.crt $site/docs-1.0/
+visit -I $site/docs-1.0/ >/run/headers
+run sh -c 'grep "^HTTP/1.1 200" /run/headers && ! grep -i security-policy /run/headers'
+for method in PUT POST DELETE; do
+    run prints 405 visit -o /dev/null -w '%{http_code}' -X $method -d x $site/docs-1.0/index.html
+done
+for target in /../key1 /%2e%2e/key1 //key1 '/?list' /_export '/../?list' /_metrics $site/key1 '?list' key1 '*'; do
+    visit -o /dev/null -w '%{http_code}' --request-target "$target" $site >/run/status
+    run sh -c "echo '$target'; grep '^40[04]$' /run/status"
+done
 
 # In place of a node, another HAProxy responds with the number of passwords that it got.
 step "No password reaches a node, with or without HTTPS, not even that of a later write"
@@ -288,7 +329,6 @@ END
 run haproxy -D -f /run/witness.cfg -p /run/witness.pid
 start_balancer 8004 127.0.0.1:8101
 start_balancer 8005 127.0.0.1:8101 CERTIFICATE=/run/d/etc/haproxy/estoraje.crt
-eval "$passwords"
 as_writer() { curl -s --cacert estoraje.crt -u "writer:${writer-}" "$@"; }
 run prints 1 as_writer 127.0.0.1:8101
 for url in http://10.0.0.5:8004 https://10.0.0.5:8005; do

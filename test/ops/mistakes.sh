@@ -31,7 +31,7 @@ run prints '' cat /run/loose
 
 step "Setting a machine up"
 mkdir -p /run/d/etc/haproxy /run/a/var/tmp
-set_up_node=$(code 'cp .ops/estoraje.service')
+set_up_node=$(code 'systemctl enable')
 balancer=$(code 'install -y haproxy')
 firewall=$(code 'install -y nftables')
 nightly=$(code 'enable --now estoraje-backup')
@@ -51,8 +51,9 @@ is_refused e "$nightly"
 
 step "The load balancer keeps its configuration, its passwords and its certificate"
 echo 'the default' >/run/d/etc/haproxy/haproxy.cfg
-enter d "cd /var; $balancer" 2>/dev/null
+enter d "$balancer" 2>/dev/null
 run prints 'the default' cat /run/d/etc/haproxy/haproxy.cfg
+cp -r /run/a/usr/local/share/estoraje /run/d/usr/local/share
 on d "systemctl() { :; }; $balancer"
 run prints 'the default' cat /run/d/etc/haproxy/haproxy.cfg.~1~
 is_refused d "$balancer"
@@ -70,52 +71,69 @@ is_refused e "reader=wrong
 $(code .netrc)"
 
 step "The firewall leaves other rules alone, also when it is reloaded"
-sed -i 's,/usr/sbin/nft,nft,' .ops/estoraje-firewall.service
+sed -i 's,/usr/sbin/nft,nft,' /run/a/usr/local/share/estoraje/*
 run nft 'add table ip docker; add chain ip docker in; add rule ip docker in tcp dport 5432 drop'
 on a "$firewall"
 is_refused a "$firewall"
 on a "$(code 'restart estoraje-firewall')"
 run prints 2 sh -c "nft list ruleset | grep -cE '5432 drop|reject with'"
 
-step "A backup is restored only once the present keys are saved"
-on a 'mkdir /var/backups && estoraje-backup /var/backups 10.0.0.1:8000'
-backup="backup=$(cut -d ' ' -f 1 /run/output)"
-write_keys a new
-restore=$(code 'before-restore-X')
-is_refused a "$restore"
+# nftables ACTION: Run the commands that systemd would, for Debian's unit with our drop-in.
+nftables() {
+    enter a "$(sed -n -e :a -e '/\\$/{ N; s/\\\n/ /; ba; }' -e "s/^Exec$1=//p" \
+        /run/a/etc/systemd/system/nftables.service.d/estoraje.conf | sed 's/[$][$]/$/g')"
+}
+list_tables() { nft list tables | cut -d ' ' -f 3 | sort | xargs; }
+
+# Each transaction begins a new generation of the rules, which the monitor prints.
+step "nftables.service changes the rules in one transaction, which keeps ours"
+printf 'flush ruleset\ntable inet own {}\n' >/run/a/etc/nftables.conf
+stdbuf -oL nft monitor >/run/changes &
+eventually sh -c 'nft "add table ip probe; delete table ip probe" && grep generation /run/changes'
+for action in Reload Stop Start; do
+    sleep 0.5
+    earlier=$(grep -c generation /run/changes)
+    run nftables $action
+    sleep 0.5
+    eventually prints $((earlier + 1)) grep -c generation /run/changes
+    run prints "estoraje$([ $action = Stop ] || echo ' own')" list_tables
+done
+kill $!
+
+step "After a typo in our file, all rules stay, and a boot still loads the machine's own"
+echo typo >>/run/a/etc/estoraje.nft
+for action in Reload Stop Start; do
+    nftables $action >/dev/null 2>&1 && fail "$action hides the typo"
+    run prints 'estoraje own' list_tables
+done
+run nft flush ruleset
+run nftables Start
+run prints own list_tables
+
+step "A restore needs its variable, and a file"
+restore="cd; $(code 'estoraje-restore "')"
+is_refused a "($restore)"
 is_refused a "backup=/var/missing
 $restore"
-is_refused a "$backup
-alias estoraje-backup=false
-$restore"
 
-step "A scratch node whose port is taken imports nothing, and exports nothing"
-try=$(code 'scratch-XXXXXX')
+step "A scratch node whose port is taken exports nothing"
 salvage=$(code 'salvage-XXXXXX')
-merge=$(code 'merge-XXXXXX')
 mkdir -p /run/a/aside/b && cp /run/b/var/lib/private/estoraje/07.data /run/a/aside/b
 ./estoraje -port 8199 -dataPath /run/live 2>/dev/null &
 eventually curl -f -d live 127.0.0.1:8199/key1
-is_refused a "$backup prefix=key
-$try"
-run grep 'cannot listen' /run/pasted
 is_refused a "numbers=07
 $salvage"
-is_refused a "$backup
-$merge"
+run grep 'cannot listen' /run/pasted
 run prints '' find /run/a/var/tmp -name keys
 kill $! && wait $!
 
-step "These blocks need their variables and their files, and work in each shell"
-is_refused a "$try"
-is_refused a "$merge"
+step "That block needs its variable and its files, and works in each shell"
 is_refused a "$salvage"
 is_refused a "numbers='07 12'
 $salvage"
 for shell in 'bash -i' 'dash -i' 'zsh -fis +Z'; do
-    printf '%s\n' "$backup prefix=key1 numbers='07 07'" "$try" "$merge" "$salvage" |
-        enter a "setsid -w $shell" >/run/pasted 2>&1
-    run prints 3 grep -ac 'the keys are in /var' /run/pasted
+    printf '%s\n' "numbers='07 07'" "$salvage" | enter a "setsid -w $shell" >/run/pasted 2>&1
+    run grep -a 'the keys are in /var' /run/pasted
 done
 run sh -c '! curl -s 127.0.0.1:8199'
 

@@ -188,6 +188,20 @@ step "Behind passwords, they also run their scripts, but embed nothing"
 opens "$SECURED_WITH_PASSWORD/picture" 'picture (.*'
 for key in page drawing; do reports $SECURED/$key "$READS_NOTHING"; done
 
+step "On the port of a web site, a page embeds and reads its own keys, also behind passwords, but no other"
+{ cat /run/8002.cfg && recipe 'frontend site'; } | sed 's/:8002/:8004/; s/:8001/:8005/' >/run/site.cfg
+run env CERTIFICATE=/run/estoraje.crt haproxy -D -f /run/site.cfg
+mkdir -p site/docs && echo found >site/docs/words.txt && echo 'export default "module"' >site/docs/module.js
+cat >site/docs/index.html <<END
+<script type="module">
+import name from './module.js'
+const read = url => fetch(new URL(url, location.origin), {credentials: 'include'}).then(r => r.text(), () => 'refused')
+document.title = [name, await read('/docs/words.txt'), await read('/../secret'), await read('$SECURED/secret')].join(' ')
+</script>
+END
+run .ops/estoraje-files put site $NODE/site
+opens https://writer:word@127.0.0.1:8005/docs/ 'module found refused'
+
 step "A picture and a PDF open, and a value without a type is downloaded"
 for url in $NODE $BALANCER $SECURED; do
     opens "$url/picture" 'picture ([0-9]*×[0-9]*)'
