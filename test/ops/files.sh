@@ -20,6 +20,8 @@ run mount --bind /run/etc /etc
 
 succeeds() {
     run estoraje-files "$@"
+    cp /run/output /run/said
+    run sh -c '! grep -vE "^(stored|open) " /run/said'
     run prints '' ls -A $TMPDIR
 }
 
@@ -29,6 +31,7 @@ ends_with() {
     shift 2
     estoraje-files "$@" 2>/run/reason
     run prints "$code" echo $?
+    run prints 1 wc -l </run/reason
     run sh -c 'cat /run/reason && tail -n 1 /run/reason | grep -e "$0" && ! grep secret /run/reason' "$reason"
     run prints '' ls -A $TMPDIR
 }
@@ -73,6 +76,16 @@ run prints text/html type_of dist-1.0/index.html
 run prints text/html type_of dist-1.0/A.HTM
 run prints text/css type_of dist-1.0/css/main.css
 for key in no.html/html a.other; do run prints application/octet-stream type_of dist-1.0/$key; done
+
+step "A browser can open a single page, but no version that a large one has replaced"
+echo page >page.html
+succeeds put page.html $node/page
+run prints text/html type_of page
+run prints page curl -s $node/page
+head -c 17M /dev/zero >page.html
+succeeds put page.html $node/page
+run prints '' curl -s $node/page
+rm page.html
 
 step "A tree with odd names and a file above 16 MiB goes round, and the umask decides the modes"
 mkdir -p 'my tree/a b/.hidden' 'my tree/-dash' 'my tree/x..y'

@@ -12,7 +12,7 @@ export TMPDIR=/run/temporary
 
 # set_keys KEY=VALUE...: The store has only those afterwards.
 set_keys() {
-    curl -s "$node/?list" | sed "s,^,$node/," | xargs -r curl -s -X DELETE
+    curl -s "$node/?list" | sed "s,^,$node/," | xargs -r curl -s --path-as-is -X DELETE
     for pair; do run curl -f -d "${pair#*=}" "$node/${pair%%=*}"; done
 }
 list_keys() { curl -s "$node/?list" | while read -r key; do echo "$key=$(curl -s "$node/$key")"; done | xargs; }
@@ -74,7 +74,8 @@ is_refused 2 'intact file' -exact -damaged -prefix a /run/backup $node
 
 step "A dry run changes nothing"
 deploy
-is_refused 0 'would add 1 keys, overwrite 1 and delete 1' -dry-run -exact -prefix app/ /run/backup $node
+is_refused 0 'would delete app/c$' -dry-run -exact -prefix app/ /run/backup $node
+run grep 'would add 1 keys, overwrite 1 and delete 1' /run/reason
 
 # try CHANGES KEYS OPTION...: After the deployment, restore so, and undo that.
 try() {
@@ -104,7 +105,7 @@ has_keys app/newer=3
 
 step "Odd keys and prefixes keep their values, types and expiries, and an expired key stays away"
 odd='a%20%26b%2B%23%0A'
-set_keys "$odd/%2E%2E=1" "$odd%5B1-2%5D=1" a=1
+set_keys "$odd%2F..=1" "$odd%5B1-2%5D=1" a=1
 run curl -f -H 'Content-Type: text/x' -H 'TTL: 9000' -d 1 "$node/${odd}t" -: -f -H 'TTL: 1' -d 1 "$node/${odd}z"
 back_up
 sleep 2
@@ -115,6 +116,14 @@ has_keys "a=2 $odd%5B1-2%5D=1 $odd%2F..=1 ${odd}t=1"
 run prints 2 sh -c "curl -sI '$node/${odd}t' | grep -cE '^(TTL: 8|Content-Type: text/x)'"
 run sh -c "$undo"
 has_keys "a=2 $odd%22%5C%FF=2"
+
+step "A key of only dots can be deleted, although curl would resolve those"
+set_keys .a=1
+back_up
+run curl -f --path-as-is -d 2 $node/..
+restores '0 keys, overwrite 1 and delete 1' -exact -prefix . /run/backup $node
+has_keys .a=1
+run sh -c '! grep DL% /run/said'
 
 step "It fails if no key matches, or if the file or the store is not there"
 set_keys app/a=one app/b=two other=three
