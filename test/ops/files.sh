@@ -95,8 +95,8 @@ for name in 'a b/c d' 'a b/.hidden/.rc' -dash/-f - '100%25' '[1-2]{a,b}' '#1?x=y
 done
 : >'my tree/empty'
 head -c 16M /dev/urandom >'my tree/largest'
-head -c 16777217 /dev/urandom >'my tree/a b/larger
-'
+head -c 16777217 /dev/urandom >"my tree/a b/larger$(printf %0240d 0)
+"
 succeeds put 'my tree' $node/odd@1
 (umask 002 && succeeds get $node/odd@1/ 'copy of it/') || exit
 run diff -r 'my tree' 'copy of it'
@@ -122,7 +122,30 @@ is_refused 'trees/1.sha256 exists' put dist $node/trees/1
 is_refused 'trees/1.sha256 exists' put dist $node/trees/1/css
 is_refused 'trees/1.sha256 exists' put dist/index.html $node/trees/1
 is_refused 'sha256 exists' put above $node/trees
+echo other >above/1.sha256
+is_refused 'sha256 exists' put above $node/trees
+rm -r above/1
+is_refused 'sha256 exists' put above $node/trees
+is_refused 'list of a tree' put above/1.sha256 $node/trees/1.sha256
+mkdir above/1 && echo other >above/1/empty
 is_refused 'has no files' put nothing $node/new
+
+step "A put notices that another one has completed its tree"
+wrap_curl "case \"\$*\" in */race/checksum) $(command -v curl) -fsd other $node/race.sha256 ;; esac"
+fails 'another put' put dist $node/race
+mend_curl
+run prints other curl -s $node/race.sha256
+
+step "Other programs' checksums are in nobody's way, and are not overwritten"
+run curl -f --fail-early -d mine "$node/{theirs.sha256,their/checksum}"
+is_refused 'theirs.sha256 exists' put dist $node/theirs
+is_refused 'not ours' put above/1/empty $node/their
+succeeds put above/1/empty $node/theirs
+succeeds put above $node/theirs/tree
+
+step "A get does not choose between a file and a key that has been written over its copy"
+run curl -f -d newer $node/theirs
+is_refused 'both a file and a key' get $node/theirs new
 
 step "A link is followed if it stays inside, and any other is refused before the first upload"
 ln -s css/main.css dist/inner.css && ln -s "$PWD/dist/css" dist/styles
@@ -156,6 +179,9 @@ run curl -f -X DELETE $node/trees/1/empty
 fails 'file empty .* is missing' get $node/trees/1 new
 run test ! -e new
 run curl -f -X DELETE $node/trees/1/_import -: -f -d '' $node/trees/1/empty
+touch "$(echo new.part-*)/stray"
+fails 'stray is not a part' get $node/trees/1 new
+rm new.part-*/stray
 succeeds get $node/trees/1 new
 run diff -r 'my tree' new
 run prints '' find . -name '*.part-*'
@@ -194,8 +220,10 @@ for bytes in 160000000 33554432 0 1; do
 done
 
 step "While a file is half stored or has changed, readers get the version before it"
+break_curl '*-d\ *checksum'
+fails 'exited with 7' put above/1/empty $node/image
 head -c 20000000 /dev/urandom >newer
-break_curl '*checksum*'
+break_curl '*-d\ *checksum'
 fails 'exited with 7' put newer $node/image
 wrap_curl 'case "$*" in */0000) touch /run/work/newer ;; esac'
 fails 'has changed' put newer $node/image
@@ -255,6 +283,29 @@ cp first download.part-*
 succeeds get $node/plain download
 run cmp download first
 
+step "Two gets never write to one part, but the lock of a dead one does not count"
+interrupt_download
+echo $$ >download.part-lock
+is_refused 'another get' get $node/plain download
+sh -c 'echo $$' >download.part-lock
+wrap_curl 'case "$*" in *If-Match*) ls download.part-lock >/run/locks || exit ;; esac'
+succeeds get $node/plain download
+mend_curl
+run test -s /run/locks
+run cmp download first
+interrupt_download
+wrap_curl "case \"\$*\" in *If-Match*) $(command -v curl) \"\$@\"; echo >>$(echo download.part-*); exit ;; esac"
+fails 'another program' get $node/plain download
+mend_curl
+run prints '' find . -name 'download*'
+
+step "A plain key may end with a slash, or be as long as a key can be"
+long=$(printf %01024d 0)
+run curl -f -d 1 $node/slash -: -f -d 2 $node/slash/ -: -f -d 3 "$node/$long"
+succeeds get $node/slash/ download-2
+succeeds get "$node/$long" download-3
+run prints 23 cat download-2 download-3
+
 step "It starts over if the value has been overwritten, and fails if that happens meanwhile"
 interrupt_download
 store second
@@ -279,6 +330,8 @@ is_refused 'No such file' get $node/half no/such
 is_refused 'no complete tree' get $node/absent new
 is_refused 'localhost:1.*onnect' put dist me:secret@localhost:1/new
 is_refused 'localhost:1.*onnect' get http://me:secret@localhost:1/half new
+is_refused '//\.\.\.@lb.*onnect' put dist localhost:1/secret@lb/new
+is_refused '//\[::1\]:1.*onnect' get 'http://me:secret@[::1]:1/half' new
 
 step "It uses neither a proxy nor .curlrc"
 echo 'header = "Range: bytes=0-0"' >/run/.curlrc

@@ -171,6 +171,13 @@ mend_curl
 run sh -c "$(sed -n 's/^  //p' /run/said)"
 has_keys "$DEPLOYED"
 
+step "The deletes do not wait for the import, which may need their room"
+deploy
+wrap_curl 'case "$*" in *:8000/_import) exit 7 ;; esac'
+estoraje-restore -exact -prefix app/ /run/backup $node >/dev/null 2>&1
+mend_curl
+has_keys 'app/b=2 later=2 other=2'
+
 # This od chooses the port of the store first, and then free ones.
 step "A scratch node whose port is taken takes another"
 ./../bin/estoraje -port 10000 -dataPath /run/bystander 2>/dev/null &
