@@ -131,7 +131,7 @@ mkdir above/1 && echo other >above/1/empty
 is_refused 'has no files' put nothing $node/new
 
 step "A put notices that another one has completed its tree"
-wrap_curl "case \"\$*\" in */race/checksum) $(command -v curl) -fsd other $node/race.sha256 ;; esac"
+wrap_curl "case \"\$*\" in */race.sha256) $(command -v curl) -fsd other $node/race.sha256 ;; esac"
 fails 'another put' put dist $node/race
 mend_curl
 run prints other curl -s $node/race.sha256
