@@ -437,12 +437,16 @@ static void upload_deliver(const struct node *node, FILE *client,
     http_expect(node, "GET /_health", "", nullptr, 200);
 }
 
-/* Return an export with one large value under a key, and delete that key. */
-static char *export_of(const struct node *node, const char *key, size_t len) {
-    put(node, key, repeated('v', len));
-    char *file =
-        http(node, text("GET /_export?prefix=%s", key + 1), "", nullptr).body;
-    put(node, key, nullptr);
+/* Return an export with one large value under a key. It comes from a node of
+ * its own. A delete in the node under test would begin a compaction, and the
+ * loop waits for the last sync of that, which the test may have made hang. */
+static char *export_of(const char *key, size_t len) {
+    struct node *source = node_new("source");
+
+    node_start(source);
+    put(source, key, repeated('v', len));
+    char *file = http(source, "GET /_export", "", nullptr).body;
+    node_kill(source);
     return file;
 }
 
@@ -451,7 +455,7 @@ static char *export_of(const struct node *node, const char *key, size_t len) {
 TEST_CASE(uploads_and_imports_get_their_turns_by_age) {
     enum { CLIENTS = 12, IMPORTER = 5, TIME_DIGITS = 16 };
     struct node *node = node_run_without_timeouts("");
-    char *file = export_of(node, text("/%d", IMPORTER), VALUE_MAX);
+    char *file = export_of(text("/%d", IMPORTER), VALUE_MAX);
     char *value = repeated('v', VALUE_MAX);
     FILE *clients[CLIENTS];
 
@@ -482,7 +486,7 @@ TEST_CASE(uploads_and_imports_get_their_turns_by_age) {
 /* The clock jumps, so the writes that fill the budget fail only afterwards. */
 TEST_CASE(import_gets_504_once_it_has_waited_for_a_turn_for_a_minute) {
     struct node *node = node_run_without_timeouts("");
-    char *file = export_of(node, "/key", MIB);
+    char *file = export_of("/key", MIB);
     FILE *importer = http_connect(node);
 
     write_budget_fill(node);
