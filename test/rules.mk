@@ -177,7 +177,7 @@ SHRINK = PARTITIONS=2 JOURNAL_BYTES=16384 FRAME_BYTES=128 COMMIT_MAX=4096 \
 
 build/fuzzer: test/fuzz/fuzz.c test/fuzz/fuzz.h $(PROGRAM) | platform
 	@CC=clang-22 .ops/need.sh clang-22 sanitizer/asan_interface.h:libclang-rt-22-dev
-	@$(ANNOUNCE) && cat ring.h estoraje.c | test/support/constants.sh $(SHRINK) >$@-server.c
+	@$(ANNOUNCE) && cat ring.h ring.c estoraje.c | test/support/constants.sh $(SHRINK) >$@-server.c
 	@$(FUZZ_CC) -I. --embed-dir=. -fsanitize=fuzzer-no-link -w -DIS_SERVER -include test/fuzz/fuzz.h \
 	    -fno-zero-initialized-in-bss -c -o $@-server.o $@-server.c
 	@$(FUZZ_CC) -c -o $@.o $< && $(FUZZ_CC) -fsanitize=fuzzer -o $@ $@.o $@-server.o

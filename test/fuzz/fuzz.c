@@ -30,7 +30,7 @@
 #include <sys/mman.h>
 #include <sys/param.h>
 
-#include "../../ring.c"
+#include "../../ring.h"
 
 #define COUNT(array) (sizeof(array) / sizeof((array)[0]))
 
