@@ -687,6 +687,30 @@ TEST_CASE(node_that_inherits_descriptors_takes_fewer_clients) {
     setrlimit(RLIMIT_NOFILE, &usual);
 }
 
+/* Each round adds a silent client, so one of the late requests comes just when
+ * the node has to close surplus connections. */
+TEST_CASE(newest_surplus_client_gets_503_although_its_request_is_late) {
+    struct node *node = node_new("a");
+    FILE *clients[500], *silent[40];
+
+    node->prefix = "sh -c 'ulimit -n 512 && exec \"$@\"' sh";
+    node_fault(node, "stopped-clock", true);
+    node_start(node);
+    for (size_t i = 0; i < COUNT(clients); i++)
+        clients[i] = http_connect(node);
+    WAIT_UNTIL(http_status(node, "GET /key", nullptr) == 503);
+    for (size_t i = 0; i < COUNT(silent); i++) {
+        sleep_ms(20); /* The node frees the last round's late client. */
+        silent[i] = http_connect(node);
+        FILE *late = http_connect(node);
+        sleep_ms(20);
+        http_send(late, "GET /key", "", nullptr, 0);
+        assert_int_equal(http_finish(late).status, 503);
+    }
+    clients_close(silent, COUNT(silent));
+    clients_close(clients, COUNT(clients));
+}
+
 /* The node could open more files, but poll() would not take them. */
 TEST_CASE(node_takes_about_ten_thousand_connections) {
     enum { PROMISED = 10000, CLIENTS = 10500, FILES = 11000 };
