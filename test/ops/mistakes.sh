@@ -155,6 +155,7 @@ sed -i 's/=\(.*\)/="\1"/' /run/c/etc/default/estoraje
 on c "$(code '(-replace )?')"
 on c "$(code '(-replace )?')"
 run grep '^FLAGS="-replace -name c .*2379"$' /run/c/etc/default/estoraje
+eventually is_healthy 'a b c'
 
 # This docker only notes its arguments. Nothing answers on the load balancer's port.
 step "In Compose, a volume is deleted only if the other nodes can serve all keys"
