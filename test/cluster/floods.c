@@ -196,9 +196,10 @@ static FILE *transfer_stall(const struct node *node, int number, size_t len) {
 }
 
 /* Leave a large hole in a node's heap, as a burst of small uploads does. The
- * last of them stays, so the heap cannot shrink. */
+ * last of them stays, so the heap cannot shrink. Each may take twice its size,
+ * if the node reads them all in one iteration. */
 static void heap_perforate(const struct node *node) {
-    enum { UPLOADS = 2000, LEN = 60000 };
+    enum { UPLOADS = 1000, LEN = 60000 };
     FILE *uploads[UPLOADS];
     struct rlimit usual = file_limit_raise(2 * UPLOADS);
 
