@@ -196,8 +196,8 @@ static FILE *transfer_stall(const struct node *node, int number, size_t len) {
 }
 
 /* Leave a large hole in a node's heap, as a burst of small uploads does. The
- * last of them stays, so the heap cannot shrink. Each may take twice its size,
- * if the node reads them all in one iteration. */
+ * last of them stays, so the heap cannot shrink. The size of the hole depends
+ * on the timing, so it must stay well below the room that the limit leaves. */
 static void heap_perforate(const struct node *node) {
     enum { UPLOADS = 1000, LEN = 60000 };
     FILE *uploads[UPLOADS];

@@ -10,7 +10,7 @@ node=localhost:8000
 ./estoraje -dataPath /run/data 2>/dev/null &
 eventually curl -f $node/_health
 cp .ops/estoraje-backup .ops/estoraje-files /run/bin
-mkdir /run/work /run/temporary && cd /run/work || exit 1
+mkdir /run/files /run/temporary && cd /run/files || exit 1
 export TMPDIR=/run/temporary
 
 # The script reads the system's table, so we give it a known one.
@@ -166,7 +166,7 @@ echo x >"dist/$(printf %0200d 0)"
 long=$node/$(printf %0900d 0)
 fails '400 an encoded key' put dist "$long"
 is_refused 'no complete tree' get "$long" new
-wrap_curl 'echo more >>/run/work/dist/index.html'
+wrap_curl 'echo more >>/run/files/dist/index.html'
 fails 'has changed' put dist $node/half
 mend_curl
 is_refused 'no complete tree' get $node/half new
@@ -225,7 +225,7 @@ fails 'exited with 7' put above/1/empty $node/image
 head -c 20000000 /dev/urandom >newer
 break_curl '*-d\ *checksum'
 fails 'exited with 7' put newer $node/image
-wrap_curl 'case "$*" in */0000) touch /run/work/newer ;; esac'
+wrap_curl 'case "$*" in */0000) touch /run/files/newer ;; esac'
 fails 'has changed' put newer $node/image
 mend_curl
 succeeds get $node/image older
@@ -312,7 +312,7 @@ store second
 succeeds get $node/plain download
 run cmp download second
 interrupt_download
-wrap_curl "case \"\$*\" in *If-Match*) $(command -v curl) -fs -T /run/work/second $node/plain ;; esac"
+wrap_curl "case \"\$*\" in *If-Match*) $(command -v curl) -fs -T /run/files/second $node/plain ;; esac"
 fails 'has changed' get $node/plain download
 mend_curl
 run test ! -e download
