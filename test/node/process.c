@@ -42,6 +42,8 @@ TEST_CASE(bad_command_line_is_named_and_changes_nothing) {
         {"-name standalone", "-etcd"},
         {"-replace", "-etcd"},
         {"-host a/b", "-host"},
+        {text("-listen ./%s", repeated('s', 200)), "relative"},
+        {"-etcd http://127.0.0.1:1 -listen ./socket", "-listen"},
         {"-etcd nonsense", "-etcd"},
         {"-etcd ''", "-etcd"},
         {"-etcd http://127.0.0.1", "-etcd"},
@@ -122,6 +124,49 @@ TEST_CASE(node_listens_only_where_it_is_told_to) {
     node_restart(node);
     expect_read(node, "/_nodes_discovery_plain",
                 text("192.0.2.1:%d\n", node->port));
+}
+
+/* The socket's absolute path is too long for an address, and begins in another
+ * directory than the data. */
+TEST_CASE(standalone_node_listens_on_a_unix_socket_of_its_owner) {
+    char *deep = repeated('d', 200);
+    char *curl = text("cd %s && curl -fsS --unix-socket socket", deep);
+    struct node *node = node_new("a");
+
+    MUST("mkdir %s", deep);
+    node->prefix = text("sh -c 'umask 0 && cd %s && exec \"$@\"' sh", deep);
+    node->flags = "-listen ./socket -dataPath ../a";
+    for (int start = 0; start < 2; start++) {
+        node_spawn(node);
+        WAIT_UNTIL(node_logged(node, " ready\n") == 1);
+        assert_false(is_listening(node));
+        assert_string_equal(output("stat -c %%a %s/socket a/00.data", deep),
+                            "600\n640\n");
+        if (start == 0)
+            MUST("%s -d hello http://any.name/key", curl);
+        assert_string_equal(output("%s http://any.name/key", curl), "hello");
+        node_stop(node);
+        MUST("test ! -e %s/socket", deep);
+    }
+}
+
+TEST_CASE(unix_socket_never_takes_the_place_of_a_file) {
+    struct node *first = node_new("a"), *second = node_new("b");
+
+    first->flags = "-listen ./socket";
+    node_spawn(first);
+    WAIT_UNTIL(node_logged(first, " ready\n") == 1);
+    MUST("echo mine >file && ln -s nowhere link");
+    expect_refusal(second, "-listen ./socket", 1, "./socket: File exists");
+    expect_refusal(second, "-listen ./file", 1, "./file: File exists");
+    expect_refusal(second, "-listen ./link", 1, "./link: File exists");
+    expect_refusal(second, "-listen missing/socket", 1, "missing/socket: No");
+    MUST("test ! -e nowhere && test ! -e b/00.data");
+    MUST("curl -fs --unix-socket socket localhost/_health >output");
+
+    MUST("mv file socket");
+    node_stop(first);
+    assert_string_equal(file_read("socket", nullptr), "mine\n");
 }
 
 /* On the name's other address, the second node would be a second store, and
