@@ -46,6 +46,7 @@ static void note_node(const struct machine *m) {
 
     if (!takes_part)
         progress_on_trouble(m, m, now);
+    progress_on_trouble(m, m, m->paused_until);
     progress_on_trouble(m, m, m->disk.hung_until);
     progress_on_trouble(m, m, m->disk.checkpoint_hung_until);
 }
