@@ -6,6 +6,7 @@
 #include "../support/harness.h"
 
 #include <fcntl.h>
+#include <sys/socket.h>
 #include <sys/stat.h>
 #include <time.h>
 
@@ -425,6 +426,22 @@ TEST_CASE(node_without_its_etcd_says_so_once_and_can_be_stopped) {
     pass_time(30);
     node_stop(node);
     assert_in_range(node_logged(node, "etcd"), 1, 12);
+}
+
+/* This etcd takes connections, and never answers. Time passes between any two
+ * looks of a worker at the clock, so its deadline falls between each pair of
+ * them sooner or later. A timeout that wrapped around would last for weeks. */
+TEST_CASE(node_keeps_asking_a_silent_etcd_however_its_deadlines_fall) {
+    constexpr int ATTEMPTS = 20;
+    struct node *node = node_new("a");
+    int port = port_reserve(), listener = port_listen(port);
+
+    node->flags = text("-etcd http://127.0.0.1:%d", port);
+    node_fault(node, "racing-clock", true);
+    node_spawn(node);
+    for (int i = 0; i < ATTEMPTS; i++)
+        EXPECT(accept(listener, nullptr, nullptr) >= 0,
+               "the node has stopped asking etcd after %d attempts", i);
 }
 
 /* ---- Stopping */

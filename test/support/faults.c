@@ -41,6 +41,8 @@
  *     stopped-clock    the monotonic clock stands still, so nothing times out
  *                      without pass_time(); switch this on only before the
  *                      node starts
+ *     racing-clock     a worker's monotonic clock gains up to a second whenever
+ *                      that worker reads it
  *     backward-clock   the monotonic clock is a second behind
  *     unset-clock      the time of day stays in the first second of 1970
  *     traced-reads     the file $FAULTS.trace gets an "a" for each advice to
@@ -428,6 +430,16 @@ static time_t passed_seconds(void) {
     return exists ? info.st_size : 0;
 }
 
+/* Put a time ahead by all that racing-clock has given to this thread. */
+static void clock_race(struct timespec *now) {
+    constexpr long NS_PER_SECOND = 1000000000;
+    static thread_local long gained_ns;
+
+    gained_ns += random() % NS_PER_SECOND;
+    now->tv_sec += (now->tv_nsec + gained_ns) / NS_PER_SECOND;
+    now->tv_nsec = (now->tv_nsec + gained_ns) % NS_PER_SECOND;
+}
+
 int clock_gettime(clockid_t id, struct timespec *now) {
     if (REAL(clock_gettime)(id, now) < 0)
         return -1;
@@ -440,6 +452,8 @@ int clock_gettime(clockid_t id, struct timespec *now) {
         now->tv_sec += FAST_SECONDS;
     if (id == CLOCK_MONOTONIC && is_on("stopped-clock"))
         *now = (struct timespec){.tv_sec = 1 + passed_seconds()};
+    if (id == CLOCK_MONOTONIC && gettid() != getpid() && is_on("racing-clock"))
+        clock_race(now);
     if (id == CLOCK_MONOTONIC && is_on("backward-clock"))
         now->tv_sec--;
     if (id == CLOCK_MONOTONIC)

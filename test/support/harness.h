@@ -299,10 +299,10 @@ void node_await_hang(const struct node *node, const char *fault);
 void pass_time(int seconds);
 
 /* Let time pass until the condition holds. Fail if that takes too long. */
-#define WITHIN_MINUTES(minutes, condition)                                \
-    for (int seconds = 0; !(condition); pass_time(5), seconds += 5)       \
-    EXPECT(seconds < 60 * (minutes), "%d minutes later, not %s", minutes, \
-           #condition)
+#define WITHIN_MINUTES(minutes, condition)                \
+    for (int seconds_left = 60 * (minutes); !(condition); \
+         pass_time(5), seconds_left -= 5)                 \
+    EXPECT(seconds_left > 0, "%s minutes later, not %s", #minutes, #condition)
 
 /* ---- An HTTP client. A connection is a stream: close it with fclose(). */
 
