@@ -474,9 +474,13 @@ static void expect_sandbox(const struct node *node, const char *line,
 }
 
 /* test/ops/pages.sh shows what a browser makes of this policy. */
-TEST_CASE(every_value_is_in_a_sandbox) {
-    const char *types[] = {"", TYPE("text/html"), TYPE("image/svg+xml"),
-                           TYPE("application/pdf")};
+TEST_CASE(every_value_but_video_and_audio_is_in_a_sandbox) {
+    const char *types[] = {"",
+                           TYPE("text/html"),
+                           TYPE("image/svg+xml"),
+                           TYPE("application/pdf"),
+                           TYPE("text/html, video/mp4"),
+                           TYPE("videos/mp4")};
     const char *values[] = {"small", repeated('x', MIB)};
     struct node *node = node_run("");
 
@@ -488,6 +492,29 @@ TEST_CASE(every_value_is_in_a_sandbox) {
             expect_sandbox(node, "GET /key", RANGE("1-"), 206);
             expect_sandbox(node, "GET /key", IF_NONE_MATCH("*"), 304);
             expect_sandbox(node, "HEAD /key", IF_NONE_MATCH("*"), 304);
+        }
+    }
+}
+
+TEST_CASE(video_and_audio_have_a_policy_that_runs_no_script) {
+    const char *types[] = {TYPE("video/mp4"), TYPE("Audio/Ogg; codecs=opus"),
+                           TYPE("video/mp4, text/html")};
+    const struct {
+        const char *headers;
+        int status;
+    } reads[] = {{"", 200}, {RANGE("1-"), 206}, {IF_NONE_MATCH("*"), 304}};
+    struct node *node = node_run("");
+
+    for (size_t i = 0; i < COUNT(types); i++) {
+        http_expect(node, "PUT /key", types[i], repeated('x', MIB), 200);
+        for (size_t j = 0; j < COUNT(reads); j++) {
+            struct response response = http_expect(
+                node, "GET /key", reads[j].headers, nullptr, reads[j].status);
+
+            assert_string_equal(
+                response_header(response, "Content-Security-Policy"),
+                "default-src 'none'; media-src 'self'; "
+                "style-src 'unsafe-inline'");
         }
     }
 }

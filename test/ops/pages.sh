@@ -1,6 +1,6 @@
 #!/bin/sh
-# make test-pages: Open stored pages, pictures and documents in Chromium, at a
-# node's own port and through HAProxy. A page reports its results in its title.
+# make test-pages: Open stored pages, pictures, documents and videos in Chromium, at
+# a node's own port and through HAProxy. A page reports its results in its title.
 .ops/need.sh chromium || exit 1
 NEEDS='haproxy openssl'
 . test/support/sandbox.sh
@@ -143,7 +143,8 @@ browser() {
         --disable-background-networking --disable-component-update --ignore-certificate-errors \
         --user-data-dir="$(mktemp -d)" "$@" 2>/dev/null
 }
-browser --disable-popup-blocking --remote-debugging-port=9222 about:blank &
+browser --disable-popup-blocking --autoplay-policy=no-user-gesture-required \
+    --remote-debugging-port=9222 --remote-allow-origins=$OLD_NODE about:blank &
 TABS=127.0.0.1:9222/json
 eventually curl -f $TABS/list
 first_tab=$(curl -s $TABS/list | jq -r '.[] | select(.type == "page").id')
@@ -209,6 +210,73 @@ for url in $NODE $BALANCER $SECURED; do
     visit "$url/untyped"
     eventually prints bytes cat /run/Downloads/untyped
     rm /run/Downloads/untyped
+done
+
+# A player has no title to report in. So this page asks it through the debugging port.
+store inspector text/html <<'END'
+<script>
+const tab = new WebSocket(`ws://127.0.0.1:9222/devtools/page/${location.hash.slice(1)}`)
+const call = (method, params) => tab.send(JSON.stringify({id: 1, method, params}))
+const expression = `{
+  const player = document.querySelector('video')
+  player.error ? 'fails' : player.played.length > 0 ? 'plays ' + player.videoWidth : 'waits'
+}`
+tab.onopen = () => {
+  call('Page.bringToFront')
+  setInterval(call, 100, 'Runtime.evaluate', {expression})
+}
+tab.onmessage = reply => document.title = JSON.parse(reply.data).result?.result?.value
+</script>
+END
+
+# plays URL WIDTH
+plays() {
+    visit "$1"
+    run curl -f -X PUT "$TABS/new?$OLD_NODE/inspector%23$(tabs id)"
+    eventually has_title "plays $2"
+}
+
+# The browser records the video. The sound is a second of WAV, with 8,000 equal bytes.
+step "A video and a sound play"
+store recorder text/html <<'END'
+<canvas width="64"></canvas><a download="video.webm"></a>
+<script>
+const [canvas, link] = document.querySelectorAll('canvas, a')
+const recorder = new MediaRecorder(canvas.captureStream(), {mimeType: 'video/webm'})
+setInterval(() => canvas.getContext('2d').fillRect(Math.random() * 64, 0, 1, 99), 50)
+recorder.onstart = () => setTimeout(() => recorder.stop(), 1000)
+recorder.ondataavailable = video => Object.assign(link, {href: URL.createObjectURL(video.data)}).click()
+recorder.start()
+</script>
+END
+visit $OLD_NODE/recorder
+eventually test -s /run/Downloads/video.webm
+store video video/webm </run/Downloads/video.webm
+{
+    printf 'RIFF\144\37\0\0WAVEfmt \20\0\0\0\1\0\1\0\100\37\0\0\100\37\0\0\1\0\10\0data\100\37\0\0'
+    head -c 8000 /dev/zero
+} | store sound audio/wav
+for url in $NODE $BALANCER $SECURED; do
+    plays "$url/video" 64
+    plays "$url/sound" 0
+done
+
+# Of several types, a browser takes the last. Without a policy, these scripts do run.
+step "A page or an SVG whose type begins like a video's runs no script"
+echo 'document.title = "script"' | store retitle.js text/javascript
+store disguised-page 'video/mp4, text/html' <<'END'
+<title>none</title><script>document.title = "script"</script><script src="retitle.js"></script>
+<body onload="document.title = 'script'"><iframe src="javascript:parent.document.title = 'script'"></iframe>
+END
+store disguised-drawing 'audio/wav, image/svg+xml' <<'END'
+<svg xmlns="http://www.w3.org/2000/svg" onload="document.title = 'script'">
+  <title>none</title><script>document.title = "script"</script><script href="retitle.js"/>
+</svg>
+END
+loaded_title() { browser --dump-dom --timeout=30000 "$1" | grep -o '<title>[a-z]*'; }
+for key in disguised-page disguised-drawing; do
+    run prints '<title>script' loaded_title $OLD_NODE/$key
+    for url in $NODE $BALANCER; do run prints '<title>none' loaded_title "$url/$key"; done
 done
 
 step "A page that gets its type from HAProxy is in the same sandbox"
