@@ -480,7 +480,7 @@ TEST_CASE(silent_address_of_a_hostname_leaves_time_for_the_next) {
     assert_int_equal(bind(listener, (void *)&silent, sizeof silent), 0);
     assert_int_equal(listen(listener, 0), 0);
     assert_int_equal(connect(filler, (void *)&silent, sizeof silent), 0);
-    a->host = "127.0.0.2";
+    a->flags = text("-etcd http://twins:%d", etcd.port);
     a->prefix = "env ADDRESSES=127.0.0.2,127.0.0.1";
     node_spawn(a);
     WAIT_UNTIL(access("a/view", F_OK) == 0);

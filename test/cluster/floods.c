@@ -246,6 +246,48 @@ TEST_CASE(transfers_of_growing_sizes_stay_within_the_memory_limit) {
         fclose(late[i]);
 }
 
+/* Start two nodes, of which a has only the address space that we promise to
+ * need with so many clients. Idle clients make it start its spare workers, and
+ * it then asks etcd for long enough to use one of those after the other. */
+static void cluster_start_with_address_limit(const char *host, int clients) {
+    enum { IDLE_CLIENTS = 40, ASKING_MS = 10000 };
+    int kib = (1024 + 16) * 1024 + (IDLE_CLIENTS + clients) * 512;
+
+    cluster_create();
+    a->prefix = text("sh -c 'ulimit -v %d && exec \"$@\"' sh", kib);
+    a->can_have_faults = false;
+    a->flags = b->flags =
+        text("-etcd http://%s:%d -host %s", host, etcd.port, host);
+    cluster_add("ab");
+    for (int i = 0; i < IDLE_CLIENTS; i++)
+        assert_non_null(http_connect(a));
+    sleep_ms(ASKING_MS);
+}
+
+TEST_CASE(member_fills_its_budgets_within_a_limit_on_its_address_space) {
+    enum { TRANSFERS = 50 };
+    const size_t len = 16 * MIB;
+
+    cluster_start_with_address_limit("127.0.0.1", TRANSFERS);
+    for (int i = 1; i < TRANSFERS; i += 2)
+        put(a, text("/%zu/%d", len, i), large_value(0));
+    for (int i = 0; i < TRANSFERS; i++)
+        transfer_stall(a, i, len);
+    put(a, "/one-more", large_value(0));
+    print_message("The node has needed %zu MiB of address space.\n",
+                  node_statistic(a, "status", "VmPeak:") / 1024);
+}
+
+/* glibc takes 64 MiB for each name that is resolved at the same time. */
+TEST_CASE(member_with_hostnames_works_within_a_limit_on_its_address_space) {
+    enum { UPLOADS = 25 };
+
+    cluster_start_with_address_limit("localhost", UPLOADS);
+    for (int i = 0; i < UPLOADS; i++)
+        transfer_stall(a, 2 * i, 16 * MIB);
+    put(a, "/one-more", large_value(0));
+}
+
 /* Let so many clients download a path again and again, as fast as they can.
  * Return how much they get during an upload of 1 MiB, at the best of five. */
 static size_t downloaded_during_upload(const struct node *node,

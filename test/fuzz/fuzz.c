@@ -550,7 +550,10 @@ int fake_clock(struct timespec *time) {
 }
 
 /* A worker returns when its pipe is empty, and we call it again and again. */
-int fake_thread(void *(*run)(void *)) {
+/* A job that asks for a thread of its own goes to the worker instead. */
+int fake_thread(void *(*run)(void *), const void *job) {
+    if (job != nullptr)
+        return EAGAIN;
     process.worker = run;
     return 0;
 }

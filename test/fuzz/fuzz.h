@@ -33,7 +33,7 @@ int fake_fstat(int fd, struct stat *info);
 int fake_rename(const char *name, const char *new_name);
 int fake_statvfs(struct statvfs *info);
 int fake_clock(struct timespec *time);
-int fake_thread(void *(*run)(void *));
+int fake_thread(void *(*run)(void *), const void *job);
 int fake_pipe(int ends[2]);
 int fake_resolve(const char *port, struct addrinfo **result);
 int fake_socket(void);
@@ -60,7 +60,7 @@ int fake_poll(struct pollfd *fds, nfds_t count, int timeout_ms);
 #define fstat(fd, info)                   fake_fstat(fd, info)
 #define statvfs(name, info)               fake_statvfs(info)
 #define clock_gettime(clock, time)        fake_clock(time)
-#define pthread_create(id, how, run, arg) fake_thread(run)
+#define pthread_create(id, how, run, arg) fake_thread(run, arg)
 #define pipe(ends)                        fake_pipe(ends)
 #define getaddrinfo(host, port, how, out) fake_resolve(port, out)
 #define getentropy(to, len)               (memset(to, 0x11, len), 0)
@@ -71,6 +71,7 @@ int fake_poll(struct pollfd *fds, nfds_t count, int timeout_ms);
 #define connect                           fake_connect
 #define read(...)                         fake_read(__VA_ARGS__)
 #define poll(...)                         fake_poll(__VA_ARGS__)
+#define inet_pton(...)                    0
 #define mkdir(...)                        0
 #define chdir(...)                        0
 #define sigaction(...)                    0
