@@ -13,7 +13,9 @@
 #             '8/1M 500/300K'. "hot" also takes CLIENTS/SIZE/KEYS.
 #   PAIRS     how many pairs of runs a ratio comes from; 3
 #   ROUNDS    how often a long run or a figure without a ratio is measured; 3
-#   LONG_RUN  the seconds of a run in the cases "sustained" and "volumes"; 30
+#   LONG_RUN  the seconds of a run in the cases "sustained", "volumes" and "overload"; 30
+#   OVERLOADS the loads of the case "overload"; 'reads remote_reads uploads writes
+#             listings exports'
 #   CROWD     how many clients the case "crowd" has; 10000
 #   KEYS      how many keys the case "keys" stores; 1000000
 #   PORT      the servers use the 30 ports after this one; 21000
@@ -34,6 +36,7 @@ dir=
 . bench/tools.sh
 . bench/hot.sh
 . bench/crowd.sh
+. bench/overload.sh
 
 # ---- Results.
 
@@ -330,11 +333,11 @@ case_sustained() { measure_sustained 3 'read write'; }
 
 # ---- Slow volumes.
 
-# mount_volume SERVER OPERATIONS_PER_SECOND LATENCY_MS
+# mount_volume SERVER OPERATIONS_PER_SECOND LATENCY_MS [MB_PER_SECOND MEGABYTES]
 # The image is in memory, so that the real disk adds no delays of its own.
 mount_volume() {
-    DISK_OPERATIONS=$2 DISK_LATENCY_MS=$3 DISK_RATE=125 DISK_IMAGES=/dev/shm \
-        test/support/slowdisk.sh "$dir/server$1" 2000
+    DISK_OPERATIONS=$2 DISK_LATENCY_MS=$3 DISK_RATE=${4:-125} DISK_IMAGES=/dev/shm \
+        test/support/slowdisk.sh "$dir/server$1" "${5:-2000}"
 }
 
 # Short runs would miss most checkpoints and compactions.
@@ -386,7 +389,7 @@ case_baseline() {
     [ -x "${BASELINE-}" ] || fail 'the case baseline needs an executable as BASELINE'
     writes="write/1/5000/1024 write/60/5000/20 write/60/5000/1024 write/60/1/1024
         insert/60/5000/1024 write/999/5000/1024 write/1/500/30000 write/60/500/8192
-        write/60/500/30000 write/60/500/100000 write/6/64/$MIB"
+        write/60/500/30000 write/60/500/100000 write/6/64/$MIB write/63/64/$MIB"
     loads="read/1/5000/1024 read/60/5000/1024 read/63/1/4096 read/501/1/61440 read/9/1/$MIB $writes"
     run_seconds=2
     measure_baseline 'this disk' 1

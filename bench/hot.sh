@@ -30,9 +30,7 @@ END
         http -T "$file" "$(url 1)/" || fail "node 1 does not store a value of $value_size"
     done
     sync --file-system "$dir"
-
-    # Each client needs a file descriptor, in wrk and in nginx.
-    prlimit --pid $$ --nofile="$(prlimit --nofile --output HARD --noheadings --raw)"
+    raise_file_limit
 }
 
 # Print how long all servers have run on a processor, in hundredths of a second.

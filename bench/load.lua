@@ -7,8 +7,8 @@
 -- and the total size. The mode "check" compares every byte.
 --
 -- The script exits with 1 after any error, or if a server has stopped responding.
--- Otherwise, it ends with the figures that bench.sh reads. Only the modes "hot"
--- and "occasional" count their errors instead.
+-- Otherwise, it ends with the figures that bench.sh reads. Only the modes with
+-- `counts_errors` count their errors instead.
 
 local function fail(message)
     print(message)
@@ -121,6 +121,11 @@ local function list()
     end
 end
 
+-- List the thousand keys that differ from a random one only in their last three digits.
+local function list_thousand(key)
+    return format("GET", "/?list&prefix=" .. path_of(key):sub(2, -4))
+end
+
 -- Read and rewrite random keys. Each thread must have exactly one connection.
 local function check()
     local key, is_write
@@ -138,8 +143,10 @@ end
 
 local MODES = {
     read = { at_random, get, reads_values = true },
-    hot = { at_random, get },
-    occasional = { with_pauses, get },
+    hot = { at_random, get, counts_errors = true },
+    occasional = { with_pauses, get, counts_errors = true },
+    write_flood = { at_random, put, counts_errors = true },
+    list_flood = { at_random, list_thousand, counts_errors = true },
     cold = { scattered, get, reads_values = true },
     write = { at_random, put },
     insert = { at_random, insert },
@@ -241,9 +248,7 @@ function done(summary, latency)
     local mode, requests = MODES[threads[1]:get("mode_name")], summary.requests
     local has_values = summary.bytes >= requests * #threads[1]:get("padding")
 
-    if mode == MODES.hot or mode == MODES.occasional then
-        return print_hot_figures(summary, latency)
-    end
+    if mode.counts_errors then return print_hot_figures(summary, latency) end
     for kind, count in pairs(summary.errors) do
         if count > 0 then fail(kind .. " errors: " .. count) end
     end

@@ -372,6 +372,70 @@ TEST_CASE(node_that_runs_out_of_memory_says_so) {
     expect_exit(node, 1, "out of memory");
 }
 
+/* ---- Overloads that last. bench/overload.sh measures their rates. */
+
+/* Let wrk send requests to a node for longer than any test lasts. They have a
+ * random one of so many keys, and for a PUT a value of `len` bytes. */
+static void overload_start(const struct node *node, int clients,
+                           const char *method, int keys, size_t len) {
+    char *script =
+        text("value = ('v'):rep(%zu)\n"
+             "function request()\n"
+             "    return wrk.format('%s', '/' .. math.random(%d), nil, value)\n"
+             "end\n",
+             len, method, keys);
+
+    file_write(text("%s.lua", node->name), script, strlen(script));
+    process_start("exec wrk -t1 -c%d -d300 --timeout 300 -s %s.lua"
+                  " http://127.0.0.1:%d >wrk.log",
+                  clients, node->name, node->port);
+}
+
+static int response_count(const struct node *node, const char *class) {
+    return (int)node_metric(node, text("responses_total{code=\"%s\"}", class));
+}
+
+/* Once requests have timed out for a while, expect so many more to succeed. A
+ * node that gives its turns to the oldest requests would finish none. */
+static void expect_progress_under_overload(const struct node *node, int count) {
+    WAIT_UNTIL(response_count(node, "5xx") > 0);
+    sleep_ms(RECOVERY_MS);
+
+    int served = response_count(node, "2xx");
+    WAIT_UNTIL(response_count(node, "2xx") > served + count);
+}
+
+TEST_CASE(lasting_overload_leaves_large_reads_their_rate) {
+    enum { KEYS = 700, CLIENTS = 1000 };
+    struct node *node = node_run("-sync second");
+
+    file_limit_raise(2 * CLIENTS);
+    http_expect_many(node, "PUT /", repeated('v', MIB), KEYS + 1, 200);
+    node_fault(node, "cold-disk", true);
+    overload_start(node, CLIENTS, "GET", KEYS, 0);
+    expect_progress_under_overload(node, 500);
+}
+
+TEST_CASE(lasting_overload_leaves_small_writes_their_rate) {
+    enum { CLIENTS = 4000 };
+    struct node *node = node_run("");
+
+    file_limit_raise(2 * CLIENTS);
+    node_fault(node, "slow-disk", true);
+    overload_start(node, CLIENTS, "PUT", INT32_MAX, 60000);
+    expect_progress_under_overload(node, 1000);
+}
+
+/* The three budgets together are more than a disk writes before a timeout. */
+TEST_CASE(lasting_overload_of_all_nodes_leaves_uploads_their_rate) {
+    cluster_start("abc");
+    for (const char *name = "abc"; *name != '\0'; name++) {
+        node_fault(node_named(*name), "slow-disk", true);
+        overload_start(node_named(*name), 100, "PUT", INT32_MAX, MIB);
+    }
+    expect_progress_under_overload(a, 20);
+}
+
 /* ---- Clients that give up */
 
 /* Send a request on each of `count` connections, and reset them all a moment

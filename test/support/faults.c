@@ -18,6 +18,7 @@
  *     slow-sync        a sync takes three seconds
  *     slow-disk        a sync takes as long as a disk of 20 MB/s needs for all
  *                      that the process has written, to whichever file
+ *     cold-disk        a read takes as long as a disk of 60 MB/s needs
  *     noted-syncs      a sync only gives the file $FAULTS.synced-INODE the size
  *                      of the file that is synced; see node_cut_power()
  *     slow-read        the monotonic clock gains a second for each MiB that is
@@ -96,6 +97,7 @@
 
 constexpr int SLOW_SECONDS = 3;
 constexpr int BYTES_PER_US = 20;
+constexpr int COLD_BYTES_PER_US = 60;
 constexpr int DAMAGE_OFFSET = 5 << 20;
 constexpr int FAST_SECONDS = 45;
 #define F_FULLFSYNC 51 /* This is its number on macOS. */
@@ -408,6 +410,8 @@ ssize_t pread64(int fd, void *data, size_t len, off64_t offset) {
         len = SHORT_BYTES;
 
     ssize_t count = REAL(pread64)(fd, data, len, offset);
+    if (is_on("cold-disk") && count > 0)
+        usleep((useconds_t)(count / COLD_BYTES_PER_US));
     if (is_on("slow-read") && count > 0)
         slowly_read_bytes += (size_t)count;
     if (unreadable == nullptr || has_failed || is_spared || count <= 0)
