@@ -56,7 +56,7 @@ test-%: build/test/% $(SERVER)
 	@ESTORAJE='$(ESTORAJE)' test/support/run.sh $<
 test-floods: build/test/cluster_floods plain-server
 	@$(NEED) wrk
-	@echo 'The floods take about three minutes.'
+	@echo 'The floods take about five minutes.'
 	@ESTORAJE='$(PLAIN)' test/support/run.sh $<
 test-threads: platform
 	@$(MAKE) -s SANITIZE='-O1 -fsanitize=thread' test-cluster_failures test-cluster_etcd \

@@ -366,13 +366,14 @@ void expect_refused_start(struct node *node, const char *reason) {
 }
 
 char *old_server(const char *commit) {
-    if (shell("git -C '%s' archive %s estoraje.c ring.c ring.h >old.tar"
-              " 2>git.log",
-              checkout, commit) != 0)
+    const char *standard = strcmp(commit, VERSION_6_2) == 0 ? "c23" : "c11";
+
+    if (shell("git -C '%s' archive %s >old.tar 2>git.log", checkout, commit) !=
+        0)
         test_skip(text("git does not have the commit %s", commit));
     MUST("mkdir %s && cd %s && tar -xf ../old.tar &&"
-         " ${CC:-cc} -std=c11 -pthread -w -o estoraje estoraje.c ring.c",
-         commit, commit);
+         " ${CC:-cc} -std=%s -pthread -w -o estoraje estoraje.c ring.c",
+         commit, commit, standard);
     return text("sh -c 'shift && exec %s/estoraje \"$@\"' sh", commit);
 }
 
