@@ -83,9 +83,11 @@ run grep 'errors, 1 × 100 bytes, 3 clients: estoraje: [1-9]' /run/log
 run grep 'node 1 has sent wrong values' /run/log
 rm /run/bin/wrk
 
-step "Without root, the case volumes says why it cannot run"
-run prints 'cannot create a slow disk: only root may mount one' \
-    unshare --map-user=1 --map-group=1 sh -c 'make -s bench CASES=volumes 2>&1'
+step "Without root, the cases on slow volumes say why they cannot run"
+for name in volumes overload; do
+    run prints 'cannot create a slow disk: only root may mount one' \
+        unshare --map-user=1 --map-group=1 sh -c "make -s bench CASES=$name 2>&1"
+done
 
 step "The benchmark names a full disk"
 mkdir /run/small && mount -t tmpfs -o size=200m none /run/small
