@@ -44,6 +44,7 @@ TEST_CASE(bad_command_line_is_named_and_changes_nothing) {
         {"-replace", "-etcd"},
         {"-host a/b", "-host"},
         {text("-listen ./%s", repeated('s', 200)), "relative"},
+        {"-listen ./", "./socket"},
         {"-etcd http://127.0.0.1:1 -listen ./socket", "-listen"},
         {"-etcd nonsense", "-etcd"},
         {"-etcd ''", "-etcd"},
@@ -165,8 +166,16 @@ TEST_CASE(unix_socket_never_takes_the_place_of_a_file) {
     MUST("test ! -e nowhere && test ! -e b/00.data");
     MUST("curl -fs --unix-socket socket localhost/_health >output");
 
-    MUST("mv file socket");
+    /* The first node's stop must spare the socket of the second. */
+    MUST("rm socket");
+    second->flags = first->flags;
+    node_spawn(second);
+    WAIT_UNTIL(node_logged(second, " ready\n") == 1);
     node_stop(first);
+    MUST("curl -fs --unix-socket socket localhost/_health >output");
+
+    MUST("mv file socket");
+    node_stop(second);
     assert_string_equal(file_read("socket", nullptr), "mine\n");
 }
 
