@@ -498,6 +498,60 @@ TEST_CASE(import_gets_504_once_it_has_waited_for_a_turn_for_a_minute) {
                         "imported 0 keys, and stopped: " NO_BUFFERS);
 }
 
+/* Send four of the largest values to a disk that hangs for two seconds, and
+ * return how many of them have got their turns by then. */
+static int slow_writes_admitted(const struct node *node, const char *prefix) {
+    const char *value = repeated('v', VALUE_MAX);
+    double keys = node_metric(node, "keys");
+    FILE *writers[4];
+
+    node_fault(node, "hanging-sync", true);
+    for (size_t i = 0; i < COUNT(writers); i++) {
+        writers[i] = http_connect(node);
+        upload_deliver(node, writers[i], text("PUT %s%zu", prefix, i), value);
+    }
+    pass_time(2);
+    int count = (int)(node_metric(node, "keys") - keys);
+    node_fault(node, "hanging-sync", false);
+    for (size_t i = 0; i < COUNT(writers); i++)
+        assert_int_equal(http_finish(writers[i]).status, 200);
+    return count;
+}
+
+TEST_CASE(slow_writes_shrink_their_budget_for_a_few_seconds) {
+    struct node *node = node_run_without_timeouts("");
+
+    assert_int_equal(slow_writes_admitted(node, "/first"), 4);
+    assert_int_equal(slow_writes_admitted(node, "/second"), 2);
+    pass_time(5);
+    assert_int_equal(slow_writes_admitted(node, "/third"), 4);
+}
+
+/* The fillers use up the budget of small writes. */
+TEST_CASE(small_write_leaves_the_queue_in_time_but_an_import_stays) {
+    enum { FILLERS = 512 };
+    struct node *node = node_run_without_timeouts("");
+    const char *value = repeated('v', 64 * KIB);
+    char *file = export_of("/imported", 100);
+    FILE *importer = http_connect(node), *writer = http_connect(node);
+    FILE *fillers[FILLERS];
+
+    node_fault(node, "hanging-sync", true);
+    for (int i = 0; i < FILLERS; i++)
+        fillers[i] = http_start(node, text("PUT /%d", i), "", value);
+    WAIT_UNTIL(node_metric(node, "keys") == FILLERS);
+    upload_deliver(node, importer, "PUT /_import", file);
+    upload_deliver(node, writer, "PUT /refused", value);
+
+    pass_time(3);
+    assert_int_equal(http_finish(writer).status, 503);
+    node_fault(node, "hanging-sync", false);
+    assert_int_equal(http_finish(importer).status, 200);
+    for (int i = 0; i < FILLERS; i++)
+        assert_int_equal(http_finish(fillers[i]).status, 200);
+    expect_read(node, "/refused", nullptr);
+}
+
 /* The first four values take the node 64 MiB ahead of its disk. */
 TEST_CASE(
     sync_second_makes_writes_but_no_reads_wait_for_a_disk_that_is_behind) {
