@@ -529,7 +529,7 @@ TEST_CASE(slow_writes_shrink_their_budget_for_a_few_seconds) {
 
 /* The fillers use up the budget of small writes. */
 TEST_CASE(small_write_leaves_the_queue_in_time_but_an_import_stays) {
-    enum { FILLERS = 512 };
+    constexpr int FILLERS = 512;
     struct node *node = node_run_without_timeouts("");
     const char *value = repeated('v', 64 * KIB);
     char *file = export_of("/imported", 100);
