@@ -78,7 +78,7 @@ is_refused TYPE_MAX 1023 FIRST_LINE_MAX
 # A student's files are not ours to check.
 sources=$(find ./*.[ch] test bench -name '*.[ch]' | grep -v ^test/lab/mine/)
 scripts=$({ find .ci .ops test bench -name '*.sh' &&
-    grep -rIlE '^#!/bin/(ba)?sh' .ci .ops test bench; } | grep -v ^test/lab/mine/ | sort -u)
+    grep -rIlE '^#!(/bin/|/usr/bin/env )(ba)?sh' .ci .ops test bench; } | grep -v ^test/lab/mine/ | sort -u)
 
 # server.c needs a file that test/sim/build.sh makes.
 for file in $(echo "$sources" | grep '^[a-z]*/.*c$' | grep -v sim/server.c); do
