@@ -1,7 +1,8 @@
 # Turn the jobs of requests.sh into a configuration for curl.
 #
 # Transfers with the same method and type form a group, which needs all OPTIONS again. Each
-# transfer prints its exit code, its status, the bytes that it has received, and its URL.
+# transfer prints its exit code, its status, the bytes that it has received, and its URL. A
+# final dot shows that a full disk has not cut the URL short.
 
 function quoted(text) {
     gsub(/[\\"]/, "\\\\&", text)
@@ -16,7 +17,7 @@ $1 " " type != group {
     group = $1 " " type
     if (NR > 1) print "next"
     print ENVIRON["OPTIONS"]
-    print "write-out = \"\\n%{exitcode} %{http_code} %{size_download} %{url}\\n\""
+    print "write-out = \"\\n%{exitcode} %{http_code} %{size_download} %{url} .\\n\""
     if ($1 == "HEAD") print "head"
     if ($1 == "DELETE") print "request = DELETE"
     if ($1 == "PUT") print "header = " quoted("Content-Type:" type)

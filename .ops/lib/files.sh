@@ -40,33 +40,39 @@ count_pieces() { echo $((($1 + PIECE_BYTES - 1) / PIECE_BYTES)); }
 copy_piece() { dd if="$1" of="$3" bs=$PIECE_BYTES skip="$2" count=1 iflag=fullblock status=none; }
 
 # Both of these functions print the bytes that they transfer, for a sha256sum. They print each
-# piece in the background, so that it is summed while the next one travels.
+# piece in the background, so that it is summed while the next one travels. Each piece gets a new
+# file, because ext4 sends a file that has been overwritten to the disk at once.
 
-# send_pieces FILE PIECES COUNT: Store a file below the key PIECES.
+# send_pieces FILE PIECES COUNT: Store a file below the key PIECES. Two pieces travel at a time.
 send_pieces() {
-    local number key printer=''
+    local number key printer='' senders=()
     for ((number = 0; number < $3; number++)); do
         progress "piece $((number + 1)) of $3"
         printf -v key '%s/%04d' "$2" $number
-        copy_piece "$1" $number piece-$((number % 2))
+        if ((number >= 2)); then wait "${senders[number - 2]}"; fi
+        copy_piece "$1" $number piece-$number
+        exec 4<piece-$number
+        { request "$key" reply-$number --upload-file piece-$number; rm piece-$number reply-$number; } &
+        senders+=($!)
         if [[ $printer ]]; then wait "$printer"; fi
-        cat piece-$((number % 2)) &
+        cat <&4 &
         printer=$!
-        request "$key" reply --upload-file piece-$((number % 2))
     done
-    if [[ $printer ]]; then wait "$printer"; fi
+    exec 4<&-
+    for number in "${senders[@]: -2}" "$printer"; do wait "$number"; done
 }
 
-# receive_pieces PIECES FIRST COUNT: Fetch the pieces below that key, from the number FIRST on.
+# receive_pieces PIECES FIRST COUNT COPY: Fetch the pieces below that key, from the number FIRST on,
+# and also append them to the file COPY.
 receive_pieces() {
     local number key status printer=''
     for ((number = $2; number < $3; number++)); do
         progress "piece $((number + 1)) of $3"
         printf -v key '%s/%04d' "$1" $number
-        status=$(ask '200 404' "$key" piece-$((number % 2)))
+        status=$(ask '200 404' "$key" piece-$number)
         if [[ $status == 404 ]]; then fail "the piece $(show "$key") is missing"; fi
         if [[ $printer ]]; then wait "$printer"; fi
-        cat piece-$((number % 2)) &
+        { cat piece-$number >>"$4"; cat piece-$number; rm piece-$number; } &
         printer=$!
     done
     if [[ $printer ]]; then wait "$printer"; fi

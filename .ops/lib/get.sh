@@ -30,7 +30,7 @@ get_pieces() {
     truncate -s $((first * PIECE_BYTES)) -- "$4"
     sum=$({
         cat -- "$4"
-        receive_pieces "$1" $first "$2" | tee -a -- "$4"
+        receive_pieces "$1" $first "$2" "$4"
     } | sha256sum)
     if [[ $sum != "$3 "* ]]; then
         rm -- "$4"
@@ -51,8 +51,8 @@ get_key() {
     local status etag bytes part found
     status=$(ask '200 404' "$1" reply --head)
     if [[ $status == 404 ]]; then fail "$(show "$1") has no complete tree, no file and no key"; fi
-    etag=$(header ETag)
-    bytes=$(header Content-Length)
+    etag=$(header ETag reply)
+    bytes=$(header Content-Length reply)
     if [[ -z $etag ]]; then fail "$(show "$1") is not a key"; fi
 
     part=$2.part-${etag//[^0-9a-f]/}

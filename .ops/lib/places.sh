@@ -135,6 +135,13 @@ find_enclosing_tree() {
     done
 }
 
+# refuse_inside_tree KEY
+refuse_inside_tree() {
+    local tree
+    tree=$(find_enclosing_tree "$1")
+    if [[ $tree ]]; then fail "$(show "$1") is inside the tree $(show "$tree"), which stays as it is"; fi
+}
+
 # ---- Many places.
 
 # survey KEYS: The file has "KEY BYTES" lines. Print a line for each tree or large file among

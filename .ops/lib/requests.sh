@@ -37,8 +37,8 @@ attempt() {
     echo "$code ${result:-000 }"
 }
 
-# header NAME [FILE]: Print the value of a header, by default of the last response.
-header() { sed -n "s/^$1: *\([^\r]*\).*/\1/Ip" "${2-headers}"; }
+# header NAME FILE: Print the value of a header.
+header() { sed -n "s/^$1: *\([^\r]*\).*/\1/Ip" "$2"; }
 
 # fail_request URL OUTPUT RESULT
 fail_request() {
@@ -151,7 +151,7 @@ run_batch() {
         OPTIONS=$options ORIGIN=$origin run_awk curl-config.awk pending >config
         curl -q --silent --no-progress-meter --parallel --parallel-immediate --fail-early --config config >results || :
         : >failed
-        ORIGIN=$origin run_awk 'FILENAME == "results" { if ($1 == 0) { status[$4] = $2; bytes[$4] = $3 }; next }
+        ORIGIN=$origin run_awk 'FILENAME == "results" { if ($1 == "0" && $5 == ".") { status[$4] = $2; bytes[$4] = $3 }; next }
             { url = ENVIRON["ORIGIN"] "/" $2 }
             status[url] == 404 && ($1 == "GET" || $1 == "HEAD") { print $2; next }
             status[url] != 200 || ($1 == "GET" && bytes[url] < $3) { print >"failed" }' results pending

@@ -12,10 +12,10 @@
 # a command. So a failure in any subshell also calls `fail`, which kills the whole group.
 #
 # One gap is left. bash ignores every failure within a condition, which is whatever follows
-# `if`, `while` or `!`, or comes before `&&` or `||`. So no condition in the worker runs a
-# program, or a function that does. Such a function prints its answer, and the caller assigns
-# that to a variable before it tests it. Nor do we use a program's exit code as an answer,
-# as those of grep and cmp are, since a failure could then pass for "no".
+# `if`, `while` or `!`, or comes before `&&` or `||`. So no condition in the worker calls a
+# function that runs a program. Such a function prints its answer, and the caller assigns that
+# to a variable before it tests it. Nor do we take a program's exit code as an answer, as those
+# of grep and cmp are meant, since a failure could then pass for "no".
 #
 # The command defines the function `outcome`, which prints how its message of failure begins.
 
@@ -48,19 +48,23 @@ progress() { if [[ -t 3 ]]; then printf '\e[K%s\r' "$1" >&3; fi; }
 # the user has had a message.
 fail() {
     set +o errexit
-    trap - ERR EXIT
+    trap - ERR
     warn "$(outcome): $1"
     kill -USR1 -- "-$worker"
     exit 1
 }
 
-# fail_unexpectedly CODE COMMAND: A program that has failed has usually said why.
-fail_unexpectedly() {
+# last_error DEFAULT: A program that has failed has usually said why.
+last_error() {
     local lines=()
-    mapfile -t lines <"$work/errors" || :
-    if ((${#lines[@]} < 2)); then fail "a step has exited with $1, at: ${2%%$'\n'*}"; fi
-    if [[ ${lines[-1]} == *'No space left'* ]]; then fail "${lines[-1]}; make room, also in ${work%/*}"; fi
-    fail "${lines[-1]}"
+    mapfile -t lines 2>/dev/null <"$work/errors" || :
+    if ((${#lines[@]} < 2)); then
+        echo "$1"
+    elif [[ ${lines[-1]} == *'No space left'* ]]; then
+        echo "${lines[-1]}; make room, also in ${work%/*}"
+    else
+        echo "${lines[-1]}"
+    fi
 }
 
 # work_on FUNCTION: Tell the janitor which group to kill, and run the function in $work.
@@ -79,10 +83,8 @@ work_on() {
     # The first line takes a block of the disk, so a message still fits when the disk is full.
     { echo 'The messages of programs:' >errors; } 2>/dev/null || fail "no space left in ${work%/*}"
     exec 2>>errors
-    trap 'fail_unexpectedly $? "$BASH_COMMAND"' ERR
-    trap 'fail_unexpectedly $? "$BASH_COMMAND"' EXIT # After an error of its own, bash just exits.
+    trap 'fail "$(last_error "${FUNCNAME[0]} has failed with code $?")"' ERR
     "$1"
-    trap - EXIT
     progress ''
 }
 
@@ -91,6 +93,7 @@ work_on() {
 # A dying process may still create a file, so rm gets a second try.
 # shellcheck disable=SC2016 # The janitor expands these variables.
 JANITOR='
+    trap "" HUP INT TERM
     read -r worker
     read -r
     kill -KILL -- "-$worker"
@@ -136,7 +139,7 @@ supervise() {
         case $(kill -l "$code" 2>/dev/null):$((code > 128)) in
         TSTP:1) ;;
         USR1:1) finish 1 ;;
-        *) finish 1 "its worker has ended with code $code" ;;
+        *) finish 1 "$(last_error "the worker has ended with code $code")" ;;
         esac
     done
 }

@@ -42,7 +42,8 @@ step "The command line"
 run sh -c '.ops/estoraje-backup -help | grep Usage'
 for arguments in '' $out "-ume:secret $out 10.0.0.1:8000" "'' 10.0.0.1:8000" \
     "http://me:secret@10.0.0.1:8000 $out" "me:secret@10.0.0.1:8000 $out" \
-    "$out me:a@secret/b@10.0.0.1:8000" -keep "-keep $out 10.0.0.1:8000" "-keep 0 $out 10.0.0.1:8000" \
+    "$out me:a@secret/b@10.0.0.1:8000" "$out me:secret@10.0.0.1:8000" \
+    -keep "-keep $out 10.0.0.1:8000" "-keep 0 $out 10.0.0.1:8000" \
     "-keep= $out 10.0.0.1:8000" "-keep me:secret@10.0.0.1:8000 $out" "$out 10.0.0.1:8000 -keep 3"; do
     enter e "estoraje-backup $arguments" 2>/run/reason
     run prints 2 echo $?
@@ -236,14 +237,15 @@ backup_fails 'No space left' "PATH=/usr/local/bin:\$PATH $back_up"
 rm /run/e/usr/local/bin/head
 run mount --options-mode ignore -o remount,size=64m $out
 for test in -f -d; do
-    printf '#!/bin/sh\n[ ! %s "$1" ] || ! echo cannot sync' $test >/run/e/usr/local/bin/sync
+    printf '#!/bin/sh\n[ "$1" = -d ] && [ ! %s "$2" ] || ! echo cannot sync' $test >/run/e/usr/local/bin/sync
     chmod +x /run/e/usr/local/bin/sync
     backup_fails 'cannot sync' "PATH=/usr/local/bin:\$PATH $back_up"
 done
 rm /run/e/usr/local/bin/sync
 kill -STOP $node
-backup_fails 'too slow' "sed 's/speed-time 70/speed-time 1/' .ops/estoraje-backup |
-    sh -s $out '[::1]:8100'"
+on e "sed -i 's/speed-time = 70/speed-time = 1/' /usr/local/share/estoraje/lib/urls.sh"
+backup_fails 'too slow' "estoraje-backup $out '[::1]:8100'"
+on e 'make install'
 backup_fails 'signal' "estoraje-backup $out '[::1]:8100' &
     until [ -e $out/*/result ]; do sleep 0.1; done; kill \$! && wait \$!"
 kill -KILL $node

@@ -13,8 +13,8 @@ snapshot() {
     for node in 10.0.0.1:8000 127.0.0.1:8199; do curl -s $node/_export | sort | cksum; done
 }
 
-# is_refused MACHINE COMMANDS: They fail in each interactive shell, and change nothing.
-is_refused() {
+# paste_fails MACHINE COMMANDS: They fail in each interactive shell, and change nothing.
+paste_fails() {
     before=$(snapshot)
     for shell in 'bash -i' 'dash -i' 'zsh -fis +Z'; do
         printf '%s\necho ended with $?\n' "$2" | enter "$1" "setsid -w $shell" >/run/pasted 2>&1
@@ -35,19 +35,19 @@ set_up_node=$(code 'systemctl enable')
 balancer=$(code 'install -y haproxy')
 firewall=$(code 'install -y nftables')
 nightly=$(code 'enable --now estoraje-backup')
-is_refused d "alias apt-get=false
+paste_fails d "alias apt-get=false
 $(code 'systemctl restart etcd')"
 for block in "$set_up_node" "$balancer" "$firewall" "$nightly"; do
-    is_refused d "alias apt-get=false
+    paste_fails d "alias apt-get=false
 $block"
 done
 for block in "$set_up_node" "$firewall" "$nightly"; do
-    is_refused d "cd /var
+    paste_fails d "cd /var
 $block"
 done
-is_refused b "$set_up_node"
+paste_fails b "$set_up_node"
 on e "$nightly"
-is_refused e "$nightly"
+paste_fails e "$nightly"
 
 step "The load balancer keeps its configuration, its passwords and its certificate"
 echo 'the default' >/run/d/etc/haproxy/haproxy.cfg
@@ -56,25 +56,25 @@ run prints 'the default' cat /run/d/etc/haproxy/haproxy.cfg
 cp -r /run/a/usr/local/share/estoraje /run/d/usr/local/share
 on d "systemctl() { :; }; $balancer"
 run prints 'the default' cat /run/d/etc/haproxy/haproxy.cfg.~1~
-is_refused d "$balancer"
-is_refused d "$(code 'openssl req')"
-is_refused d "alias base32=false
+paste_fails d "$balancer"
+paste_fails d "$(code 'openssl req')"
+paste_fails d "alias base32=false
 $(code 'userlist users')"
 on d "$(code 'userlist users')"
 run prints 600 stat -c %a /run/d/etc/haproxy/users
-is_refused d "$(code 'userlist users')"
+paste_fails d "$(code 'userlist users')"
 on d "systemctl() { :; }; $(code 'openssl req')"
-is_refused d "$(code 'openssl req')"
-is_refused e "$(code 'try()')"
-is_refused e "$(code .netrc)"
-is_refused e "reader=wrong
+paste_fails d "$(code 'openssl req')"
+paste_fails e "$(code 'try()')"
+paste_fails e "$(code .netrc)"
+paste_fails e "reader=wrong
 $(code .netrc)"
 
 step "The firewall leaves other rules alone, also when it is reloaded"
 sed -i 's,/usr/sbin/nft,nft,' /run/a/usr/local/share/estoraje/*
 run nft 'add table ip docker; add chain ip docker in; add rule ip docker in tcp dport 5432 drop'
 on a "$firewall"
-is_refused a "$firewall"
+paste_fails a "$firewall"
 on a "$(code 'restart estoraje-firewall')"
 run prints 2 sh -c "nft list ruleset | grep -cE '5432 drop|reject with'"
 
@@ -112,8 +112,8 @@ run prints own list_tables
 
 step "A restore needs its variable, and a file"
 restore="cd; $(code 'estoraje-restore "')"
-is_refused a "($restore)"
-is_refused a "backup=/var/missing
+paste_fails a "($restore)"
+paste_fails a "backup=/var/missing
 $restore"
 
 step "A scratch node whose port is taken exports nothing"
@@ -121,15 +121,15 @@ salvage=$(code 'salvage-XXXXXX')
 mkdir -p /run/a/aside/b && cp /run/b/var/lib/private/estoraje/07.data /run/a/aside/b
 ./estoraje -port 8199 -dataPath /run/live 2>/dev/null &
 eventually curl -f -d live 127.0.0.1:8199/key1
-is_refused a "numbers=07
+paste_fails a "numbers=07
 $salvage"
 run grep 'cannot listen' /run/pasted
 run prints '' find /run/a/var/tmp -name keys
 kill $! && wait $!
 
 step "That block needs its variable and its files, and works in each shell"
-is_refused a "$salvage"
-is_refused a "numbers='07 12'
+paste_fails a "$salvage"
+paste_fails a "numbers='07 12'
 $salvage"
 for shell in 'bash -i' 'dash -i' 'zsh -fis +Z'; do
     printf '%s\n' "numbers='07 07'" "$salvage" | enter a "setsid -w $shell" >/run/pasted 2>&1
@@ -139,16 +139,16 @@ run sh -c '! curl -s 127.0.0.1:8199'
 
 step "Data is moved aside only once, and a rollback is overruled only in a node's directory"
 mkdir /run/c/estoraje-old
-is_refused c "$(code 'mkdir -m 750')"
+paste_fails c "$(code 'mkdir -m 750')"
 rmdir /run/c/estoraje-old
-is_refused c "alias systemctl=false
+paste_fails c "alias systemctl=false
 $(code 'mkdir -m 750')"
 run test -e /run/c/var/lib/private/estoraje/00.data
-is_refused d "$(code 'mv id.old')"
+paste_fails d "$(code 'mv id.old')"
 run test ! -e generation
-is_refused c "$(code 'aside=')"
-is_refused c "($(code 'rm -r "${aside'))"
-is_refused c "($(code 'touch "${logs'))"
+paste_fails c "$(code 'aside=')"
+paste_fails c "($(code 'rm -r "${aside'))"
+paste_fails c "($(code 'touch "${logs'))"
 
 step "The flag -replace is added only once, and within any quotes"
 sed -i 's/=\(.*\)/="\1"/' /run/c/etc/default/estoraje
@@ -161,7 +161,7 @@ eventually is_healthy 'a b c'
 step "In Compose, a volume is deleted only if the other nodes can serve all keys"
 compose="docker() { echo \"\$*\" >>/run/docker; }; sleep() { :; }
 $(code 'docker volume rm')"
-is_refused d "$compose"
+paste_fails d "$compose"
 run prints 'compose stop node3' sort -u /run/docker
 ./estoraje -dataPath /run/live 2>/dev/null &
 eventually curl -f localhost:8000/_ready

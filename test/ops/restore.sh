@@ -1,55 +1,23 @@
 #!/bin/sh
 # make test-restore: Restore, and undo that, with estoraje-restore.
 # shellcheck disable=SC2016 # Quoted commands are expanded where they run.
-. test/support/sandbox.sh
-
-node=localhost:8000
-./estoraje -dataPath /run/data 2>/dev/null &
-eventually curl -f $node/_health
-cp estoraje .ops/estoraje-restore /run/bin
-mkdir "/run/it's here" /run/temporary && cd "/run/it's here" || exit 1
-export TMPDIR=/run/temporary
+NEEDS=haproxy
+. test/support/commands.sh
 
 # set_keys KEY=VALUE...: The store has only those afterwards.
-set_keys() {
-    curl -s "$node/?list" | sed "s,^,$node/," | xargs -r curl -s --path-as-is -X DELETE
-    for pair; do run curl -f -d "${pair#*=}" "$node/${pair%%=*}"; done
-}
-list_keys() { curl -s "$node/?list" | while read -r key; do echo "$key=$(curl -s "$node/$key")"; done | xargs; }
-has_keys() { run prints "$*" list_keys; }
+set_keys() { delete_keys && store "$@"; }
+list_pairs() { curl -s "$node/?list" | while read -r key; do echo "$key=$(curl -s "$node/$key")"; done | xargs; }
+has_keys() { run prints "$*" list_pairs; }
 back_up() { run curl -f -o /run/backup $node/_export; }
-
-count_nodes() { grep -lx estoraje /proc/[0-9]*/comm | wc -l; }
-has_left_nothing() { prints 1 count_nodes && prints '' ls -A $TMPDIR && prints '' find . -name 'partial-*'; }
 
 # restores CHANGES ARGUMENT...: It succeeds, and names those changes. Set $undo.
 restores() {
     changes=$1
     shift
-    run estoraje-restore "$@"
-    cp /run/output /run/said
-    undo=$(sed -n 's/^  //p' /run/said)
+    succeeds estoraje-restore "$@"
+    undo=$(sed -n 's/^  \(.* -undo \)/\1/p' /run/said)
     run sh -c "cat /run/said && grep 'add $changes\.\$' /run/said"
-    run has_left_nothing
 }
-
-# is_refused CODE REASON ARGUMENT...: It changes no key and no file, and shows no password.
-is_refused() {
-    code=$1 reason=$2 before=$(curl -s $node/_export | cksum && ls)
-    shift 2
-    estoraje-restore "$@" >/run/reason 2>&1
-    run prints "$code" echo $?
-    run sh -c 'cat /run/reason && tail -n 1 /run/reason | grep -e "$0" && ! grep secret /run/reason' "$reason"
-    run prints "$before" sh -c "curl -s $node/_export | cksum && ls"
-    run has_left_nothing
-}
-
-# wrap_curl COMMANDS: From now on, curl runs those first. They find the real one in $curl.
-wrap_curl() {
-    printf '#!/bin/sh\ncurl=%s\n%s\nexec $curl "$@"\n' "$(command -v curl)" "$1" >/run/curl
-    chmod +x /run/curl && mv /run/curl /run/bin
-}
-mend_curl() { rm /run/bin/curl && hash -r; }
 
 set_keys app/a=1 app/b=1 other=1
 back_up
@@ -57,25 +25,28 @@ DEPLOYED='app/b=2 app/c=2 later=2 other=2'
 # shellcheck disable=SC2086 # This is a list.
 deploy() { set_keys $DEPLOYED; }
 
-step "The command line, with $(curl --version | cut -d ' ' -f 1,2 | head -n 1)"
+step "The command line"
 run sh -c 'estoraje-restore -help | grep Usage'
-is_refused 2 'give a FILE' /run/backup
-is_refused 2 'one FILE' /run/backup $node $node
-is_refused 2 'unknown option -ume' -ume:secret /run/backup $node
-is_refused 2 'FILE before' me:secret@$node /run/backup
-is_refused 2 '%2F' /run/backup me:secret/b@$node
-is_refused 2 'use -prefix' /run/backup "$node/?prefix=app/"
-is_refused 2 'needs a -prefix' -exact /run/backup $node
-is_refused 2 'not empty' -exact -prefix '' /run/backup $node
-is_refused 2 'needs a prefix' -prefix -exact /run/backup $node
-is_refused 2 'only once' -prefix a -prefix=b /run/backup $node
-is_refused 2 'only one of' -exact -missing -prefix a /run/backup $node
-is_refused 2 'intact file' -exact -damaged -prefix a /run/backup $node
+is_refused 2 'give a FILE' estoraje-restore /run/backup
+is_refused 2 'one FILE' estoraje-restore /run/backup $node $node
+is_refused 2 'unknown option -ume' estoraje-restore -ume:secret /run/backup $node
+is_refused 2 'FILE before' estoraje-restore me:secret@$node /run/backup
+is_refused 2 '%2F' estoraje-restore /run/backup me:secret/b@$node
+is_refused 2 'must begin with https://' estoraje-restore /run/backup me:secret@$node
+is_refused 2 'use -prefix' estoraje-restore /run/backup "$node/?prefix=app/"
+is_refused 2 'needs a -prefix' estoraje-restore -exact /run/backup $node
+is_refused 2 'not empty' estoraje-restore -exact -prefix '' /run/backup $node
+is_refused 2 'needs a prefix' estoraje-restore -prefix -exact /run/backup $node
+is_refused 2 'only once' estoraje-restore -prefix a -prefix=b /run/backup $node
+is_refused 2 'only one of' estoraje-restore -exact -missing -prefix a /run/backup $node
+is_refused 2 'intact file' estoraje-restore -exact -damaged -prefix a /run/backup $node
 
 step "A dry run changes nothing"
 deploy
-is_refused 0 'would delete app/c$' -dry-run -exact -prefix app/ /run/backup $node
-run grep 'would add 1 keys, overwrite 1 and delete 1' /run/reason
+before=$(snapshot)
+restores '1 keys, overwrite 1 and delete 1' -dry-run -exact -prefix app/ /run/backup $node
+run grep 'would delete app/c$' /run/said
+run prints "$before" snapshot
 
 # try CHANGES KEYS OPTION...: After the deployment, restore so, and undo that.
 try() {
@@ -129,75 +100,124 @@ step "It fails if no key matches, or if the file or the store is not there"
 set_keys app/a=one app/b=two other=three
 back_up
 deploy
-is_refused 1 'no key that begins with /app/' -prefix /app/ /run/backup $node
-is_refused 1 'no key that begins with apq' -exact -prefix apq /run/backup $node
-is_refused 1 'not a file' /run/missing $node
-is_refused 1 'not an export' -damaged /run/bin/estoraje-restore $node
-is_refused 1 'not a directory that a restore' -undo /run/backup $node
-is_refused 1 'localhost:1 gives no export' /run/backup me:secret@localhost:1
+is_refused 1 'no key that begins with /app/' estoraje-restore -prefix /app/ /run/backup $node
+is_refused 1 'no key that begins with apq' estoraje-restore -exact -prefix apq /run/backup $node
+is_refused 1 'not a file' estoraje-restore /run/missing $node
+is_refused 1 'not an export' estoraje-restore -damaged /run/bin/estoraje-restore $node
+is_refused 1 'not a directory that a restore' estoraje-restore -undo /run/backup $node
+is_refused 1 'localhost:1.*onnect' estoraje-restore /run/backup http://me:secret@localhost:1
 run curl -f -T /run/backup $node/stored/_export
-is_refused 1 'leads to a key' /run/backup $node/stored
+is_refused 1 'leads to a key' estoraje-restore /run/backup $node/stored
 
 step "A damaged file is refused whole, unless its intact records are asked for"
 deploy
 sed s/^two$/tw0/ /run/backup >/run/flipped
 head -c -1 /run/backup >/run/cut
-for file in flipped cut; do is_refused 1 'damaged or cut off' -prefix other /run/$file $node; done
+for file in flipped cut; do is_refused 1 'damaged or cut off' estoraje-restore -prefix other /run/$file $node; done
 restores '1 keys, overwrite 1 and delete 0' -damaged /run/flipped $node
 has_keys 'app/a=one app/b=2 app/c=2 later=2 other=three'
 
 step "Nothing is written unless the present keys are safe"
 deploy
-wrap_curl 'case "$*" in *:8000/_export) $curl "$@" && truncate -s -1 partial-*/export; exit ;; esac'
-is_refused 1 'cannot verify' /run/backup $node
-mend_curl
-printf '#!/bin/sh\necho cannot sync >&2; exit 1' >/run/bin/sync && chmod +x /run/bin/sync
-is_refused 1 'cannot sync' /run/backup $node
-rm /run/bin/sync
+before '*:8000/_export*' '$real "$@" && truncate -s -1 /run/it*/partial-*/export; exit'
+is_refused 1 'cannot verify' estoraje-restore /run/backup $node
+mend curl
+wrap sync '[ "$1" != -d ] || { echo cannot sync >&2; exit 1; }'
+is_refused 1 'cannot sync' estoraje-restore /run/backup $node
+mend sync
 
 step "A key that is not in the export is not deleted"
-wrap_curl 'case "$*" in *:8000/_export) $curl "$@" && $curl -s -d 3 localhost:8000/app/d; exit ;; esac'
+before '*:8000/_export*' '$real "$@" && $real -s -d 3 localhost:8000/app/d; exit'
 restores '1 keys, overwrite 1 and delete 1' -exact -prefix app/ /run/backup $node
-mend_curl
 has_keys 'app/a=one app/b=two app/d=3 later=2 other=2'
 
-step "A restore that fails halfway says so, and can be undone"
+step "A restore that fails halfway says so, and can be undone, although curl has exited with 0"
 deploy
-wrap_curl 'case "$*" in *DELETE*) exit 0 ;; esac'
-estoraje-restore -exact -prefix app/ /run/backup $node >/run/said 2>&1
-run prints 1 echo $?
-run grep '^the restore is unfinished' /run/said
-mend_curl
+wrap curl 'case $sent in *DELETE*) exit 0 ;; esac'
+fails 1 '^the restore is unfinished' estoraje-restore -exact -prefix app/ /run/backup $node
+mend curl
 run sh -c "$(sed -n 's/^  //p' /run/said)"
 has_keys "$DEPLOYED"
 
 step "The deletes do not wait for the import, which may need their room"
-deploy
-wrap_curl 'case "$*" in *:8000/_import) exit 7 ;; esac'
-estoraje-restore -exact -prefix app/ /run/backup $node >/dev/null 2>&1
-mend_curl
+before '*:8000/_import*' 'exit 1'
+fails 1 unfinished estoraje-restore -exact -prefix app/ /run/backup $node
+mend curl
 has_keys 'app/b=2 later=2 other=2'
 
-# This od chooses the port of the store first, and then free ones.
-step "A scratch node whose port is taken takes another"
-./../bin/estoraje -port 10000 -dataPath /run/bystander 2>/dev/null &
-eventually curl -f localhost:10000/_ready
-printf '#!/bin/sh\necho >>/run/draws; echo $(($(wc -l </run/draws) - 1))' >/run/bin/od && chmod +x /run/bin/od
-run estoraje-restore -dry-run /run/backup $node
-run prints 3 wc -l </run/draws
-run prints '' curl -s 'localhost:10000/?list'
-rm /run/bin/od
-kill $! && wait $!
+step "Requests that get 503 or 504 are repeated"
+deploy
+start_proxy 'http-response return status 504 if { var(proc.count),mod(2) eq 1 }'
+restores '1 keys, overwrite 1 and delete 1' -exact -prefix app/ /run/backup $proxy
+has_keys 'app/a=one app/b=two later=2 other=2'
+stop_proxy
 
-step "The scratch nodes are gone after a signal, even SIGKILL"
-wrap_curl 'case "$*" in *:8000/_export) touch /run/hangs; exec sleep 60 ;; esac'
-for signal in TERM KILL; do
-    rm -f /run/hangs
-    estoraje-restore -dry-run /run/backup $node 2>/dev/null &
-    eventually test -e /run/hangs
-    kill -s $signal $! && wait $! 2>/dev/null
-    eventually has_left_nothing
+# The store's own copy of the key "clock" tells us when the one in the backup has expired.
+step "An exact restore deletes a key that expires in the backup after it has made its plan"
+deletes_expired() {
+    set_keys app/kept=good
+    run curl -f -H "TTL: $1" -d good "$node/{app/brief,clock}"
+    back_up
+    store app/brief=bad app/kept=bad
+    before '*:8000/_import*' "while \$real -sfo /dev/null $node/clock; do sleep 0.2; done"
+    succeeds estoraje-restore -exact -prefix app/ /run/backup $node
+    mend curl
+    has_keys app/kept=good
+    grep -q 'overwrite 2' /run/said
+}
+
+# On a busy machine, the key may expire before the plan.
+deletes_expired 2 || deletes_expired 20 || fail 'the key has always expired too early'
+
+step "-missing takes exactly its records, whatever the values have, and deletes no key of a scratch node"
+set_keys "a!'=1" c=1 d=1
+back_up
+head -c 100000 /dev/urandom | cat /run/backup - >/run/nested
+run curl -fZ -T /run/nested "$node/{b,e}" -: -f -d 1 "$node/key[1-4200]"
+back_up
+run curl -fZ -X DELETE "$node/{a!',b}" "$node/key[1-4200:2]"
+store c=2 e=2
+wrap curl :
+restores '2102 keys, overwrite 0 and delete 0' -missing /run/backup $node
+run sh -c '! grep DELETE /run/calls'
+mend curl
+run sh -c "curl -s $node/b | cmp - /run/nested"
+run prints 122 curl -s "$node/{a!',c,e}"
+run prints 4200 sh -c "curl -s '$node/key[1-4200]' | wc -c"
+run curl -fZ -X DELETE "$node/key[1-4200]"
+
+step "Only this user can reach the scratch nodes, which work in a TMPDIR with a long name"
+TMPDIR=$TMPDIR/$(printf %0200d 0) && mkdir "$TMPDIR"
+before '*localhost/_import*' 'stat -c %a . >/run/seen; grep -c " 0A " /proc/net/tcp >>/run/seen'
+succeeds estoraje-restore -dry-run /run/backup $node
+run prints '700 1' xargs </run/seen
+mend curl
+rmdir "$TMPDIR" && TMPDIR=${TMPDIR%/*}
+
+step "A tree comes back with its list, and one that the backup has caught halfway is named"
+set_keys
+mkdir -p tree/sub && echo 1 >tree/a && echo 2 >tree/sub/b
+for key in whole half; do run estoraje-files put tree $node/$key; done
+delete_keys half/sub/b
+back_up
+set_keys
+restores '4 keys, overwrite 0 and delete 0' -exact -prefix whole/ /run/backup $node
+run sh -c '! grep unfinished /run/said'
+run estoraje-files get $node/whole copy
+for prefix in h half/ half/a; do
+    succeeds estoraje-restore -prefix $prefix /run/backup $node
+    run prints 1 grep -c "^The tree http://$node/half is unfinished" /run/said
 done
-mend_curl
+run estoraje-files put tree $node/half
+run estoraje-files get $node/half mended
+
+step "If the prefix leaves out the list of an old tree, the command for that list is printed"
+set_keys
+put_old_tree tree old
+back_up
+set_keys
+restores '2 keys, overwrite 0 and delete 0' -exact -prefix old/ /run/backup $node
+run sh -c "$(sed -n 's/^  \(.* -prefix old.sha256 \)/\1/p' /run/said)"
+run estoraje-files get $node/old old-copy
 
 step "All steps have passed"

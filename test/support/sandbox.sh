@@ -17,7 +17,7 @@ if [ $$ != 1 ]; then
         exit 1
     fi
     exec $isolate env -i PATH="/run/bin:$PATH" LD_LIBRARY_PATH="${LD_LIBRARY_PATH-}" \
-        CC="${CC:-cc}" HOME=/run TMPDIR=/run "$0"
+        CC="${CC:-cc}" STRIDE="${STRIDE-}" HOME=/run TMPDIR=/run "$0"
 fi
 trap 'exit 1' INT TERM
 
@@ -26,6 +26,7 @@ mount -t tmpfs none /run && ip link set lo up && mkdir /run/bin '/run/a checkout
     cp "$(command -v etcd)" "$(command -v etcdctl)" /run/bin &&
     cp -r --preserve=timestamps Makefile README.md ./*.[ch] estoraje test bench .ops .ci \
         '/run/a checkout' && cd '/run/a checkout' || exit 1
+checkout=$PWD
 
 # Without this file, curl would read the one in the real home directory.
 touch /run/.curlrc
@@ -69,7 +70,7 @@ code() {
         END { print found ? found : "echo The guide lacks this command; false" }
     ' "${2-.ops/README.md}"
 }
-recipe() { code "$1" .ops/RECIPES.md; }
+recipe() { code "$1" "$checkout/.ops/RECIPES.md"; }
 
 # paste_into_zsh COMMANDS: That is the shell of a Mac. It reserves more names than
 # sh does, and a # begins no comment while it is interactive.
