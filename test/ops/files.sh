@@ -343,7 +343,7 @@ run prints '' list_keys
 begin "A new version frees all but the one before, and spares the pieces of a put that may be running"
 succeeds put large image
 first=$(list_keys image//)
-before '*/0001*' 'exit 1'
+before '*@list*' 'exit 1'
 fails 1 'exited with 1' put larger image
 running=$(list_keys image// | grep -vFx "$first" | head -n 1)
 run prints '16777217 file replacing image' listed ''
@@ -352,8 +352,8 @@ succeeds put larger image
 run prints 2 sh -c "curl -s '$node/?list' | grep -cFx '$first'"
 succeeds put large image
 run prints 0 sh -c "curl -s '$node/?list' | grep -cFx '$first'"
-run prints 2 sh -c "curl -s '$node/?list' | grep -c '/0001$'"
-run test "$(count_keys "$running/")" -ge 1
+run prints 3 sh -c "curl -s '$node/?list' | grep -c '/0001$'"
+run prints 3 count_keys "$running"
 fetches image large
 
 step "A put that others overtake keeps its pieces, and one whose file changes stores no version"
