@@ -80,8 +80,8 @@ probe() {
 #     old-file SUM COUNT   PLACE/checksum
 inspect() {
     local absent etag kind=none id old_file
-    absent=$(probe "HEAD $1 0 plain-headers" "GET $1/ 0 found-list" \
-        "GET $1.sha256 0 old-list" "GET $1/checksum 0 old-checksum")
+    absent=$(probe "GET $1/ 0 found-list" "GET $1.sha256 0 old-list" \
+        "GET $1/checksum 0 old-checksum" "HEAD $1 0 plain-headers")
 
     etag=$(header ETag plain-headers)
     if [[ $etag ]]; then echo "plain $etag"; fi

@@ -35,6 +35,8 @@ absolute() { if [[ $1 == /* ]]; then printf %s "$1"; else printf %s "$PWD/$1"; f
 
 # ---- The worker. Its standard error is the file `errors`, and the user's is descriptor 3.
 
+ERRORS_TITLE='The messages of programs:'
+
 # warn MESSAGE: Print one line for the user. It replaces any line of `progress`.
 warn() {
     progress ''
@@ -56,15 +58,15 @@ fail() {
 
 # last_error DEFAULT: A program that has failed has usually said why.
 last_error() {
-    local lines=()
-    mapfile -t lines 2>/dev/null <"$work/errors" || :
-    if ((${#lines[@]} < 2)); then
-        echo "$1"
-    elif [[ ${lines[-1]} == *'No space left'* ]]; then
-        echo "${lines[-1]}; make room, also in ${work%/*}"
-    else
-        echo "${lines[-1]}"
-    fi
+    local reason=$1 line
+    while IFS= read -r line; do
+        case $line in
+        '' | "$ERRORS_TITLE" | *--help*) ;;
+        *'No space left'*) reason="$line; make room, also in ${work%/*}" ;;
+        *) reason=$line ;;
+        esac
+    done 2>/dev/null <"$work/errors" || :
+    printf '%s\n' "$reason"
 }
 
 # work_on FUNCTION: Tell the janitor which group to kill, and run the function in $work.
@@ -81,7 +83,7 @@ work_on() {
     cd -- "$work"
 
     # The first line takes a block of the disk, so a message still fits when the disk is full.
-    { echo 'The messages of programs:' >errors; } 2>/dev/null || fail "no space left in ${work%/*}"
+    { echo "$ERRORS_TITLE" >errors; } 2>/dev/null || fail "no space left in ${work%/*}"
     exec 2>>errors
     trap 'fail "$(last_error "${FUNCNAME[0]} has failed with code $?")"' ERR
     "$1"

@@ -124,7 +124,7 @@ END
     *:401:*) message='401, and ~/.netrc is used only with HTTPS' ;;
     0:[1-5]??:* | 22:[1-5]??:*)
         # A node gives its reason in one line. The page of a proxy would not help.
-        message=$status$(head -c 500 "$2" | head -n 1 | tr -cd ' -~' | sed 's/^<.*//; s/^./ &/')
+        message=$status$(head -c 500 "$2" | head -n 1 | tr -cd ' -~' | sed 's/^<.*//; s,^HTTP/[0-9. ]*,,; s/^./ &/')
         ;;
     52:000:* | 56:000:*)
         if speaks_https "$1"; then message="$message; a secured cluster needs https://"; fi

@@ -461,18 +461,18 @@ run prints '' list_keys
 rm -r old copy
 
 step "But not for ever, and a refusal is not"
-start_proxy 'http-request return status 503 content-type text/plain string "busy" if { path /busy }
+start_proxy 'http-request return status 503 content-type text/plain string "busy" if { path_beg /busy }
     http-request return status 507 content-type text/plain string "full" if { method PUT }'
-is_refused 1 'busy: 503 busy' estoraje-files get $proxy/busy new
+is_refused 1 'busy/: 503 busy' estoraje-files get $proxy/busy new
 : >/run/calls
 is_refused 1 '507 full' estoraje-files put small $proxy/new
 run test ! -s /run/calls
 
 step "The write of a list is repeated only if no other has arrived"
-before '*@list*' '$real "$@" >/dev/null; printf 504; exit 0'
+before '*@list*' '$real "$@" >/dev/null; printf "504 "; exit 0'
 succeeds put large image
 run prints 1 grep -c @list /run/calls
-before '*@list*' "\$real \"\$@\" >/dev/null; estoraje-files put \"\$here/larger\" $node/image >&2; printf 504; exit 0"
+before '*@list*' "\$real \"\$@\" >/dev/null; estoraje-files put \"\$here/larger\" $node/image >&2; printf '504 '; exit 0"
 fails 1 'another writer' put large image
 fetches image larger
 
