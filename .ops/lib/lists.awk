@@ -28,6 +28,11 @@ function owner_of(key) {
     return match(key, "//(tree|file|sum)-[-0-9a-f]+(/[0-9]+)?$") ? substr(key, 1, RSTART - 1) : ""
 }
 
+# The empty text makes awk compare two strings, even if they look like the numbers 1.1 and 1.10.
+function belongs_to(key, place) { return owner_of(key) == (place "") }
+
+function is_piece(key) { return owner_of(key) != "" && key ~ "/[0-9]+$" }
+
 function is_tree_claim(key) { return key ~ "//tree-[-0-9a-f]+$" }
 
 # The same for a piece of 6.1 or 6.2, PLACE/SUM/NUMBER.

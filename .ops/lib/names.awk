@@ -39,13 +39,6 @@ function decode(name,    result, at) {
     return result name
 }
 
-# Return true if a key has at most 1,024 bytes, as a node counts them.
-function can_be_key(key) {
-    if (length(key) > 1024)
-        gsub(/%2[146789AB]|%3B/, "x", key)
-    return length(key) <= 1024
-}
-
 # Return a path without its last name, or "" if it has only one.
 function parent(path) { return sub("/[^/]*$", "", path) ? path : "" }
 

@@ -5,13 +5,6 @@
 # show KEY: Print its URL for a message.
 show() { show_url "$origin/$1"; }
 
-# fetch KEY FILE: If the key is absent, so is the file afterwards.
-fetch() {
-    local status
-    status=$(ask '200 404' "$1" "$2")
-    if [[ $status == 404 ]]; then rm -f -- "$2"; fi
-}
-
 # ---- Lists.
 
 # kind_of FILE: Print "tree" or "file" if it is one of our lists, and otherwise "foreign".
@@ -61,17 +54,18 @@ read_old_checksum() {
 # probe JOB...: Run jobs for keys that may be absent, or too long to exist. Their files are then empty.
 # Print the paths of those.
 probe() {
-    local job
-    for job; do : >"${job##* }"; done
+    local job path file
     : >probes
-    printf '%s\n' "$@" | run_awk '{ key = $2; sub(/^[?].*=/, "", key) }
-        can_be_key(key) { print >"probes"; next }
-        { print $2 }'
+    for job; do
+        read -r _ path _ file <<<"$job"
+        : >"$file"
+        if can_be_key "${path#\?*prefix=}"; then echo "$job" >>probes; else echo "$path"; fi
+    done
     run_batch probes
 }
 
-# inspect PLACE: Print a line "LAYOUT VERSION" for each of these that is there. Leave what it has
-# read in a file.
+# inspect PLACE [JOB...]: Print a line "LAYOUT VERSION" for each of these that is there, and leave
+# what it has read in a file. Any jobs are probed along.
 #
 #     plain ETAG           the key PLACE           plain-headers
 #     tree ID, file ID     a list at PLACE/        found-list
@@ -79,9 +73,9 @@ probe() {
 #     old-tree -           PLACE.sha256            old-entries, as from read_old_list
 #     old-file SUM COUNT   PLACE/checksum
 inspect() {
-    local absent etag kind=none id old_file
+    local absent etag kind=none id old_file=''
     absent=$(probe "GET $1/ 0 found-list" "GET $1.sha256 0 old-list" \
-        "GET $1/checksum 0 old-checksum" "HEAD $1 0 plain-headers")
+        "GET $1/checksum 0 old-checksum" "HEAD $1 0 plain-headers" "${@:2}")
 
     etag=$(header ETag plain-headers)
     if [[ $etag ]]; then echo "plain $etag"; fi
@@ -100,7 +94,7 @@ inspect() {
     if [[ -s old-entries ]]; then echo 'old-tree -'; fi
 
     # A tree may have a file of that name.
-    old_file=$(read_old_checksum old-checksum)
+    if [[ -s old-checksum ]]; then old_file=$(read_old_checksum old-checksum); fi
     if [[ $old_file ]]; then
         run_awk '$2 == "checksum" { is_named = 1 } END { if (!is_named) print "old-file", old_file }' \
             old_file="$old_file" found-list old-entries
@@ -113,33 +107,35 @@ has() { [[ $'\n'$1 == *$'\n'"$2 "* ]]; }
 # version_of LAYOUTS LAYOUT: Print the rest of that line, if there is one.
 version_of() { if [[ $'\n'$1 =~ $'\n'"$2 "([^$'\n']*) ]]; then echo "${BASH_REMATCH[1]}"; fi; }
 
-# find_enclosing_tree KEY: Print the place of a tree, finished or not, inside which the key lies.
-# The list of an old tree lies beside it, but counts as inside.
-find_enclosing_tree() {
-    local places=() jobs=() place=$1 i kind entries
+# inspect_around PLACE: Print what `inspect` does, and these lines. All requests run side by side.
+#
+#     claim -              a tree, finished or not, has a claim at the place
+#     inside TREE          the place lies in such a tree, or is the list of an old one
+inspect_around() {
+    local jobs=("GET ?list&limit=1&prefix=$1//tree- 0 claim-here") above=() place=$1 i kind entries
     if [[ $place == ?*.sha256 ]]; then place=${place%.sha256}/; fi
     while [[ $place == ?*/* ]]; do
-        place=${place%/*} i=${#places[@]}
-        places+=("$place")
-        jobs+=("GET $place/ 0 above-$i" "GET $place.sha256 0 above-old-$i"
-            "GET ?list&limit=1&prefix=$place//tree- 0 above-claim-$i")
+        place=${place%/*} i=${#above[@]}
+        above+=("$place")
+        jobs+=("GET $place/ 0 list-above-$i" "GET $place.sha256 0 old-list-above-$i"
+            "GET ?list&limit=1&prefix=$place//tree- 0 claim-above-$i")
     done
-    if ((${#jobs[@]} > 0)); then probe "${jobs[@]}" >/dev/null; fi
-    for i in "${!places[@]}"; do
-        kind=$(kind_of "above-$i") entries=''
-        if [[ -s above-old-$i ]]; then entries=$(read_old_list "above-old-$i"); fi
-        if [[ $entries || ($1 == "${places[i]}/"* && ($kind == tree || -s above-claim-$i)) ]]; then
-            echo "${places[i]}"
-            return
+    inspect "$1" "${jobs[@]}"
+
+    if [[ -s claim-here ]]; then echo 'claim -'; fi
+    for i in "${!above[@]}"; do
+        kind=foreign entries=''
+        if [[ -s list-above-$i ]]; then kind=$(kind_of "list-above-$i"); fi
+        if [[ -s old-list-above-$i ]]; then entries=$(read_old_list "old-list-above-$i"); fi
+        if [[ $entries || ($1 == "${above[i]}/"* && ($kind == tree || -s claim-above-$i)) ]]; then
+            echo "inside ${above[i]}"
         fi
     done
 }
 
-# refuse_inside_tree KEY
-refuse_inside_tree() {
-    local tree
-    tree=$(find_enclosing_tree "$1")
-    if [[ $tree ]]; then fail "$(show "$1") is inside the tree $(show "$tree"), which stays as it is"; fi
+# describe_inside PLACE LAYOUTS: Print why nobody may change a place that is inside a tree.
+describe_inside() {
+    echo "$(show "$1") is inside the tree $(show "$(version_of "$2" inside)"), which stays as it is"
 }
 
 # ---- Many places.

@@ -13,11 +13,10 @@ check_unchanged() {
 
 # inspect_for_file PLACE: Print what `inspect` does, but fail if a file would harm a tree.
 inspect_for_file() {
-    local layouts claims
-    refuse_inside_tree "$1"
-    claims=$(list_keys "$1//tree-")
-    layouts=$(inspect "$1")
-    if [[ $claims ]] || has "$layouts" tree || has "$layouts" old-tree; then
+    local layouts
+    layouts=$(inspect_around "$1")
+    if has "$layouts" inside; then fail "$(describe_inside "$1" "$layouts")"; fi
+    if has "$layouts" claim || has "$layouts" tree || has "$layouts" old-tree; then
         fail "$(show "$1") has a tree; choose another URL, or remove it with estoraje-files rm"
     fi
     echo "$layouts"
@@ -82,7 +81,8 @@ free_pieces() {
     layouts=$(inspect "$place")
     named_pieces "$layouts" | run_awk '{ print place "/" $0 }' place="$place" - >>in-use
     run_awk 'FILENAME == "in-use" { is_kept[$1]; next }
-        $1 ~ "/[0-9]+$" && (owner_of($1) == place "" || old_owner_of($1) == place "") && !(parent($1) in is_kept)
+        parent($1) in is_kept { next }
+        (is_piece($1) && belongs_to($1, place)) || old_owner_of($1) == (place "")
         ' place="$place" in-use all-pieces >unneeded
     delete_all unneeded
 }

@@ -37,13 +37,16 @@ describe_tree() {
 
 # check_limits PLACE CLAIM: Refuse a tree that the store would refuse halfway.
 check_limits() {
+    local key
     run_awk '{ add_keys(place, sizes); bytes += length($0) + 1 }
         END {
             if (bytes > PIECE_BYTES) die("the list of the tree has over 16 MiB; pack the tree with tar")
             sizes[claim]
-            for (key in sizes)
-                if (!can_be_key(key)) die("a key has over 1,024 bytes; shorten the URL or the name: " key)
-        }' place="$1" claim="$2" list
+            for (key in sizes) if (length(key) > 1024) print key
+        }' place="$1" claim="$2" list >long-keys
+    while read -r key; do
+        if ! can_be_key "$key"; then fail "a key has over 1,024 bytes; shorten the URL or the name: $key"; fi
+    done <long-keys
 }
 
 # check_tree_unchanged SCAN ADVICE
@@ -65,16 +68,15 @@ check_tree_unchanged() {
 # so if we have seen one of its files, we also see its claim. If we have seen no key but our own
 # claim, we need not ask again.
 find_obstacle() {
-    local place=$1 id=$2 shown present tree layouts
+    local place=$1 id=$2 shown present layouts
     shown=$(show "$place")
     list_keys "$place/" >present
     mapfile -t -n 2 present <present
     if [[ ${#present[@]} -gt 1 || (${#present[@]} == 1 && ${present[0]} != "${3-} "*) ]]; then list_keys "$place//"; fi >claims
-    layouts=$(inspect "$place")
-    tree=$(find_enclosing_tree "$place")
+    layouts=$(inspect_around "$place")
 
-    if [[ $tree ]]; then
-        echo "$shown is inside the tree $(show "$tree"), which stays as it is"
+    if has "$layouts" inside; then
+        describe_inside "$place" "$layouts"
     elif has "$layouts" plain || has "$layouts" file; then
         echo "$shown has a file or a key already; choose another URL, or remove it with estoraje-files rm"
     elif has "$layouts" foreign; then
@@ -97,11 +99,11 @@ find_obstacle_below() {
         FILENAME == "claims" {
             if ($1 == place "/") is_complete = is_claimed = 1
             else if (index($1, place "//tree-" id "-") == 1) is_claimed = is_claimed || $1 != ours
-            else if (owner_of($1) == place "" && $1 !~ "//sum-[^/]*/[0-9]+$") has_rival = 1
+            else if (belongs_to($1, place) && $1 !~ "//sum-[^/]*/[0-9]+$") has_rival = 1
             next
         }
         $1 in needed { if (owner_of($1) == "") taken = $1; next }
-        $1 != place "/" && owner_of($1) != place "" { print >"others" }
+        $1 != place "/" && !belongs_to($1, place) { print >"others" }
         END {
             if (has_rival && !is_complete)
                 print "another put is running at " ENVIRON["SHOWN"] place ", or has failed there;",
@@ -134,9 +136,10 @@ stake_claim() {
 # check_tree_claim PLACE CLAIM: If an rm has taken our claim, we may have stored files after it.
 # Unless another put has come, we claim those again, so that the next put or rm knows them as ours.
 check_tree_claim() {
-    local claims
+    local status claims
+    status=$(ask '200 404' "$2" reply --head)
+    if [[ $status == 200 ]]; then return; fi
     claims=$(list_keys "$1//tree-")
-    if [[ $claims == *"$2 "* ]]; then return; fi
     if [[ -z $claims ]]; then store_claim "$2" list; fi
     fail 'the claim of this put has gone, as after an rm; run this or rm again'
 }

@@ -26,6 +26,13 @@ encode() { sed -z 's/%/%25/g; s/\n/%0A/g' | tr '\0' '\n' | run_awk '{ print cano
 # decode: Do the opposite.
 decode() { run_awk '{ printf "%s%c", decode($0), 0 }'; }
 
+# can_be_key KEY: Return true if it has at most 1,024 bytes, as a node counts them.
+can_be_key() {
+    local counted=${1//%2[146789AB]/x}
+    counted=${counted//%3B/x}
+    ((${#counted} <= 1024))
+}
+
 # ---- One request.
 
 # attempt URL OUTPUT [OPTION...]: Send a request once, and print "CODE STATUS MESSAGE", with
@@ -104,9 +111,7 @@ read_listing() {
 
 # list_keys PREFIX: Print "KEY BYTES" for each key with that prefix.
 list_keys() {
-    local counted=${1//%2[146789AB]/x}
-    counted=${counted//%3B/x}
-    if ((${#counted} > 1024)); then return; fi
+    if ! can_be_key "$1"; then return; fi
     request "?list&sizes&prefix=$1" listing
     read_listing listing
 }
@@ -144,23 +149,23 @@ run_job() {
 # if curl has printed its success. Of those that are left, we run one alone, which waits until
 # the store works again, or fails with the reason. Then we try the others again.
 run_batch() {
-    local job options
+    local pending=$1 job options
     options=$(curl_options "$origin")
-    cp -- "$1" pending
-    while [[ -s pending ]]; do
-        OPTIONS=$options ORIGIN=$origin run_awk curl-config.awk pending >config
+    while [[ -s $pending ]]; do
+        OPTIONS=$options ORIGIN=$origin run_awk curl-config.awk "$pending" >config
         curl -q --silent --no-progress-meter --parallel --parallel-immediate --fail-early --config config >results || :
         : >failed
         ORIGIN=$origin run_awk 'FILENAME == "results" { if ($1 == "0" && $5 == ".") { status[$4] = $2; bytes[$4] = $3 }; next }
             { url = ENVIRON["ORIGIN"] "/" $2 }
             status[url] == 404 && ($1 == "GET" || $1 == "HEAD") { print $2; next }
-            status[url] != 200 || ($1 == "GET" && bytes[url] < $3) { print >"failed" }' results pending
+            status[url] != 200 || ($1 == "GET" && bytes[url] < $3) { print >"failed" }' results "$pending"
         if [[ ! -s failed ]]; then break; fi
         read -r -a job <failed
         run_job "${job[@]:0:4}" "${job[*]:4}"
         tail -n +2 failed >pending
+        pending=pending
     done
-    : >answered
+    if [[ -s $1 ]]; then : >answered; fi
 }
 
 # run_jobs JOBS: Run all jobs of a file, and print the path of each that gets 404.

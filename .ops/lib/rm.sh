@@ -6,7 +6,7 @@
 # names, and "old KEY" for each file of an old tree, which may be in pieces below that key.
 list_named_keys() {
     local lists=()
-    run_awk 'is_tree_claim($1) && owner_of($1) == place "" { print "GET", $1, $2, "claim-" NR }' place="$1" present >claims
+    run_awk 'is_tree_claim($1) && belongs_to($1, place) { print "GET", $1, $2, "claim-" NR }' place="$1" present >claims
     run_jobs claims >/dev/null
     lists=(claim-*)
     if has "$2" tree; then lists+=(found-list); fi
@@ -21,11 +21,11 @@ list_named_keys() {
 # claim then names the files of that tree, which are not its own.
 list_own_keys() {
     run_awk 'FILENAME == ARGV[2] { if ($1 == "old") is_old[$2]; is_named[$2]; has_tree = 1; next }
-        FILENAME == "present" && !is_second { if (owner_of($1) != "" && owner_of($1) != place "") inner[owner_of($1)]; next }
-        owner_of($1) == place "" { if ($1 ~ "/[0-9]+$") print; next }
+        FILENAME == "present" && !is_second { if (owner_of($1) != "" && !belongs_to($1, place)) inner[owner_of($1)]; next }
+        belongs_to($1, place) { if (is_piece($1)) print; next }
         is_below($1, inner) { next }
         $1 in is_named || old_owner_of($1) in is_old || ($1 ~ "/checksum$" && parent($1) in is_old) { print; next }
-        !has_tree && old_owner_of($1) == place "" { print }' place="$1" "$2" present is_second=1 present
+        !has_tree && old_owner_of($1) == (place "") { print }' place="$1" "$2" present is_second=1 present
 }
 
 # remove_once PLACE KIND: Remove what is there, and print "tree" or "file", or nothing if there is neither.
@@ -36,7 +36,7 @@ remove_once() {
     layouts=$(inspect "$place")
     list_named_keys "$place" "$layouts" >named
     list_own_keys "$place" named >own
-    run_awk 'owner_of($1) == place "" && $1 !~ "/[0-9]+$"' place="$place" present >own-claims
+    run_awk 'belongs_to($1, place) && !is_piece($1)' place="$place" present >own-claims
     if [[ -s claims ]] || has "$layouts" tree || has "$layouts" old-tree; then kind=tree; fi
 
     # First goes what makes get begin. But a list that no claim repeats must outlast its keys.
@@ -62,7 +62,8 @@ remove_once() {
 # remove PLACE: A put that is running may store more keys, or its list, so we look again.
 remove() {
     local place=$1 kind found round layouts
-    refuse_inside_tree "$place"
+    layouts=$(inspect_around "$place")
+    if has "$layouts" inside; then fail "$(describe_inside "$place" "$layouts")"; fi
     kind=$(remove_once "$place" file)
     if [[ -z $kind ]]; then
         if [[ -s present ]]; then

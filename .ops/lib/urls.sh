@@ -104,13 +104,12 @@ $(curl_options "$curl_url")
 END
 }
 
-# speaks_https URL: Return true if the port of an http:// URL begins a TLS handshake.
-# We send no password. curl exits with 60 if it does not trust the certificate.
+# speaks_https URL: Return true if the port of an http:// URL answers over HTTPS.
+# We send no password and ignore the response, so any certificate will do.
 speaks_https() (
     case $1 in https://*) exit 1 ;; esac
     address=$(show_url "$(origin_of "$1")")
-    curl -q --silent --globoff --noproxy '*' --max-time 2 --output /dev/null "https${address#http}/_health" ||
-        [ $? = 60 ]
+    curl -q --silent --globoff --noproxy '*' --insecure --max-time 5 --output /dev/null "https${address#http}/_health"
 )
 
 # explain URL BODY RESULT: Print in one line why a request has failed. BODY is the file

@@ -478,10 +478,12 @@ fetches image larger
 
 begin ".netrc is used only with HTTPS, which is advised only where it helps"
 echo 'machine localhost login me password secret' >/run/.netrc
-run openssl req -x509 -config /dev/null -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=localhost \
-    -out /run/tls.crt -keyout /run/tls.crt.key
+for name in tls other; do
+    run openssl req -x509 -config /dev/null -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=localhost \
+        -out /run/$name.crt -keyout /run/$name.crt.key
+done
 start_proxy 'bind :8002 ssl crt /run/tls.crt
-    http-request reject if { path_beg /broken }
+    http-request reject if { url_sub broken }
     http-request return status 401 unless { req.hdr(authorization) -m found }'
 store key=1 && run curl -f -o /run/backup $node/_export
 for command in 'estoraje-files ls' 'estoraje-backup .' 'estoraje-restore /run/backup'; do
@@ -489,7 +491,7 @@ for command in 'estoraje-files ls' 'estoraje-backup .' 'estoraje-restore /run/ba
     {
         is_refused 1 '401, and ~/.netrc is used only with HTTPS' $command $proxy
         is_refused 1 'needs https://' $command localhost:8002
-        is_refused 1 CURL_CA_BUNDLE $command https://localhost:8002
+        is_refused 1 CURL_CA_BUNDLE env CURL_CA_BUNDLE=/run/other.crt $command https://localhost:8002
         is_refused 1 'reply\|reset' $command $proxy/broken
         run sh -c '! grep https /run/reason'
     }
