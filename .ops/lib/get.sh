@@ -53,7 +53,7 @@ get_key() {
     if [[ $status == 404 ]]; then fail "$(show "$1") has no complete tree, no file and no key"; fi
     etag=$(header ETag reply)
     bytes=$(header Content-Length reply)
-    if [[ -z $etag ]]; then fail "$(show "$1") is not a key"; fi
+    if [[ -z $etag || ! $bytes =~ ^[0-9]+$ ]]; then fail "$(show "$1") is not a key"; fi
 
     part=$2.part-${etag//[^0-9a-f]/}
     lock_part "$part" "$2" touch
@@ -109,13 +109,13 @@ list_small_files_to_get() {
 
 # get_small_files PLACE PART
 get_small_files() {
-    local key name
+    local key name advice='put the same tree again to mend it'
     list_small_files_to_get "$2" | sort >wanted
     run_awk '{ print "GET", place "/" $4, $3, $1 }' place="$1" wanted >downloads
     run_jobs downloads >absent
-    if read -r key <absent; then fail "the file $(show "$key") is missing; put the same tree again to mend it"; fi
+    if read -r key <absent; then fail "the file $(show "$key") is missing; $advice"; fi
     find_wrong_files wanted >wrong
-    if read -r _ _ _ name <wrong; then fail "the checksum of $(show "$1/$name") is wrong; put the same tree again to mend it"; fi
+    if read -r _ _ _ name <wrong; then fail "the checksum of $(show "$1/$name") is wrong; $advice"; fi
 }
 
 # get_large_files PLACE
@@ -164,7 +164,7 @@ drop_old_copy() {
 
 # get KEY PATH: The key may end with a slash.
 get() {
-    local place=$1 path=$2 layouts bytes sum pieces count
+    local place=$1 path=$2 layouts advice bytes sum pieces count
     while [[ $place == ?*/ ]]; do place=${place%/}; done
     check_new "$path"
     layouts=$(inspect "$place")
@@ -173,7 +173,9 @@ get() {
     case $layouts in
     *$'\n'*)
         layouts=$(cut -d ' ' -f 1 <<<"$layouts" | paste -s -d +)
-        fail "$(show "$place") has several things at once ($layouts), and either may be the older; put the right one again"
+        advice='put the right file again'
+        if [[ $layouts == *tree* ]]; then advice='delete the key that does not belong there'; fi
+        fail "$(show "$place") has several things at once ($layouts), and either may be the newer; $advice"
         ;;
     tree\ *)
         mv found-list list

@@ -14,7 +14,9 @@ describe_links() {
             printf -v link 'tree/%b' "${name//%/\\x}"
             target=$(realpath -mz --relative-base=tree --relative-to="${link%/*}" -- "$link" | encode)
         fi
-        if [[ $target == /* ]]; then fail "the link ./${link#tree/} leads out of the tree; remove it, or pack the tree with tar"; fi
+        if [[ $target == /* ]]; then
+            fail "the link ./${link#tree/} leads out of the tree; remove it, or pack the tree with tar"
+        fi
         echo "link $name $target"
     done <links
 }
@@ -68,21 +70,21 @@ check_tree_unchanged() {
 # so if we have seen one of its files, we also see its claim. If we have seen no key but our own
 # claim, we need not ask again.
 find_obstacle() {
-    local place=$1 id=$2 shown present layouts
+    local place=$1 id=$2 shown keys layouts advice='choose another URL, or remove it with estoraje-files rm'
     shown=$(show "$place")
     list_keys "$place/" >present
-    mapfile -t -n 2 present <present
-    if [[ ${#present[@]} -gt 1 || (${#present[@]} == 1 && ${present[0]} != "${3-} "*) ]]; then list_keys "$place//"; fi >claims
+    keys=$(head -n 2 present | cut -d ' ' -f 1)
+    if [[ $keys != "${3-}" ]]; then list_keys "$place//"; fi >claims
     layouts=$(inspect_around "$place")
 
     if has "$layouts" inside; then
         describe_inside "$place" "$layouts"
     elif has "$layouts" plain || has "$layouts" file; then
-        echo "$shown has a file or a key already; choose another URL, or remove it with estoraje-files rm"
+        echo "$shown has a file or a key already; $advice"
     elif has "$layouts" foreign; then
         echo "the key $shown/ exists, and is not ours; choose another URL"
     elif has "$layouts" old-tree || { has "$layouts" tree && [[ $layouts != *"tree $id"* ]]; }; then
-        echo "$shown has another tree, which is never overwritten; choose another URL, or remove it with estoraje-files rm"
+        echo "$shown has another tree, which is never overwritten; $advice"
     else
         if has "$layouts" tree; then echo "$place/" >>claims; fi
         find_obstacle_below "$@"

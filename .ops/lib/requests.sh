@@ -153,9 +153,11 @@ run_batch() {
     options=$(curl_options "$origin")
     while [[ -s $pending ]]; do
         OPTIONS=$options ORIGIN=$origin run_awk curl-config.awk "$pending" >config
-        curl -q --silent --no-progress-meter --parallel --parallel-immediate --fail-early --config config >results || :
+        curl -q --silent --no-progress-meter --parallel --parallel-immediate --fail-early \
+            --config config >results || :
         : >failed
-        ORIGIN=$origin run_awk 'FILENAME == "results" { if ($1 == "0" && $5 == ".") { status[$4] = $2; bytes[$4] = $3 }; next }
+        ORIGIN=$origin run_awk '
+            FILENAME == "results" { if ($1 == "0" && $5 == ".") { status[$4] = $2; bytes[$4] = $3 }; next }
             { url = ENVIRON["ORIGIN"] "/" $2 }
             status[url] == 404 && ($1 == "GET" || $1 == "HEAD") { print $2; next }
             status[url] != 200 || ($1 == "GET" && bytes[url] < $3) { print >"failed" }' results "$pending"

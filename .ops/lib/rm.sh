@@ -5,7 +5,7 @@
 # list_named_keys PLACE LAYOUTS: Print "key KEY" for each key that a list or a claim of a tree
 # names, and "old KEY" for each file of an old tree, which may be in pieces below that key.
 list_named_keys() {
-    local lists=()
+    local lists
     run_awk 'is_tree_claim($1) && belongs_to($1, place) { print "GET", $1, $2, "claim-" NR }' place="$1" present >claims
     run_jobs claims >/dev/null
     lists=(claim-*)
@@ -15,17 +15,23 @@ list_named_keys() {
     rm -f claim-*
 }
 
-# list_own_keys PLACE NAMED: Print the keys in `present` that belong to the place, without its claims.
+# list_own_keys PLACE: Print the keys in `present` that belong to the place, without its claims.
+# The file `named` has the output of list_named_keys.
 #
 # A put that has lost to a tree further down may have been killed before it could withdraw. Its
 # claim then names the files of that tree, which are not its own.
 list_own_keys() {
-    run_awk 'FILENAME == ARGV[2] { if ($1 == "old") is_old[$2]; is_named[$2]; has_tree = 1; next }
-        FILENAME == "present" && !is_second { if (owner_of($1) != "" && !belongs_to($1, place)) inner[owner_of($1)]; next }
+    run_awk 'owner_of($1) != "" && !belongs_to($1, place) { print owner_of($1) }' place="$1" present >inner-places
+    run_awk 'FILENAME == "inner-places" { inner_places[$1]; next }
+        FILENAME == "named" { is_named[$2]; if ($1 == "old") is_old[$2]; has_tree = 1; next }
+
         belongs_to($1, place) { if (is_piece($1)) print; next }
-        is_below($1, inner) { next }
-        $1 in is_named || old_owner_of($1) in is_old || ($1 ~ "/checksum$" && parent($1) in is_old) { print; next }
-        !has_tree && old_owner_of($1) == (place "") { print }' place="$1" "$2" present is_second=1 present
+        is_below($1, inner_places) { next }
+        $1 in is_named { print; next }
+
+        # The pieces of 6.1 and 6.2 are those of a file in the tree, or of the place itself.
+        old_owner_of($1) in is_old || ($1 ~ "/checksum$" && parent($1) in is_old) { print; next }
+        !has_tree && old_owner_of($1) == (place "") { print }' place="$1" inner-places named present
 }
 
 # remove_once PLACE KIND: Remove what is there, and print "tree" or "file", or nothing if there is neither.
@@ -35,7 +41,7 @@ remove_once() {
     list_keys "$place/" >present
     layouts=$(inspect "$place")
     list_named_keys "$place" "$layouts" >named
-    list_own_keys "$place" named >own
+    list_own_keys "$place" >own
     run_awk 'belongs_to($1, place) && !is_piece($1)' place="$place" present >own-claims
     if [[ -s claims ]] || has "$layouts" tree || has "$layouts" old-tree; then kind=tree; fi
 

@@ -56,6 +56,7 @@ check_stored() {
         { add_keys(place, needed) }
         END {
             for (key in needed)
-                if (!(key in sizes) || sizes[key] != needed[key]) die("the key " key " has changed meanwhile; run this again")
+                if (!(key in sizes) || sizes[key] != needed[key])
+                    die("the key " key " has changed meanwhile; run this again")
         }' place="$1" "$2" list
 }

@@ -122,6 +122,7 @@ fetches odd@1 odd
 run prints 'a b/c d' curl -s "$node/odd@1/a%20b/c%20d"
 for key in run a%20b/chain l%E9%0A./chain l%E9%0A./.hidden/nested/-f; do run prints -dash/-f curl -s $node/odd@1/$key; done
 run prints "$(find odd -type f -printf '%s\n' | awk '{ n += $1 } END { print n }') tree complete odd@1" listed ''
+run sh -c "estoraje-files ls $node 2>/run/reason | true; test ! -s /run/reason"
 
 step "Only the executable bit is kept, and the umask decides the rest"
 cp -r one modes && chmod 4700 modes/a && chmod 400 modes/sub/b && chmod 1700 modes/sub
