@@ -144,6 +144,6 @@ put_old_tree() {
 
 # describe DIRECTORY: Print all that a tree keeps.
 describe() {
-    (cd "$1" && find . -type f -printf '%p %M ' -exec sh -c 'cksum <"$0"' {} \; -o -printf '%p %M %l\n') | sort
+    (cd "$1" && find . -printf '%p %M %l\n' && find . -type f -exec cksum {} +) | sort
 }
 is_same_tree() { describe "$1" >/run/described && describe "$2" | diff -a /run/described -; }
