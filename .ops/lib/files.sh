@@ -37,7 +37,11 @@ check_list() { SHOWN=$(show "$2") run_awk check-list.awk "$1"; }
 count_pieces() { echo $((($1 + PIECE_BYTES - 1) / PIECE_BYTES)); }
 
 # copy_piece FILE NUMBER COPY: The dd of the Rust coreutils takes only names in UTF-8.
-copy_piece() { dd of="$3" bs=$PIECE_BYTES skip="$2" count=1 iflag=fullblock status=none <"$1"; }
+copy_piece() {
+    local block_bytes=$((256 << 10))
+    local blocks=$((PIECE_BYTES / block_bytes))
+    dd of="$3" bs=$block_bytes skip=$(($2 * blocks)) count=$blocks iflag=fullblock status=none <"$1"
+}
 
 # Both of these functions print the bytes that they transfer, for a sha256sum. They print each
 # piece in the background, so that it is summed while the next one travels. Each piece gets a new

@@ -122,11 +122,9 @@ find_obstacle_below() {
     echo "$obstacle"
 }
 
-# stake_claim PLACE ID CLAIM: The first look keeps an ordinary refusal from writing anything.
+# stake_claim PLACE ID CLAIM: Store our claim, and withdraw it if anything has come before it.
 stake_claim() {
     local obstacle
-    obstacle=$(find_obstacle "$1" "$2")
-    if [[ $obstacle ]]; then fail "$obstacle"; fi
     store_claim "$3" list
     obstacle=$(find_obstacle "$1" "$2" "$3")
     if [[ $obstacle ]]; then
@@ -207,25 +205,33 @@ send_large_files() {
 
 # put_tree PATH PLACE
 put_tree() {
-    local place=$2 id claim layouts older_claims
+    local place=$2 id claim obstacle layouts older_claims
     ln -s -- "$1" tree
     scan_tree >scan
     if [[ ! -s scan ]]; then fail "$1 has no files"; fi
     describe_tree scan >list
-    check_tree_unchanged scan 'run this again'
-    check_list list "$place"
     id=$(id_of list)
     claim=$place//tree-$id-$(random_name)
-    check_limits "$place" "$claim"
+
+    # The first look keeps an ordinary refusal from writing anything. We check the list meanwhile.
+    {
+        check_tree_unchanged scan 'run this again'
+        check_list list "$place"
+        check_limits "$place" "$claim"
+    } &
+    obstacle=$(find_obstacle "$place" "$id")
+    wait $!
+    if [[ $obstacle ]]; then fail "$obstacle"; fi
 
     stake_claim "$place" "$id" "$claim"
     older_claims=$(run_awk 'index($1, same) == 1 && $1 != ours' same="${claim%-*}" ours="$claim" claims)
     send_small_files "$place" "$claim"
     send_large_files "$place" "$claim"
-    check_tree_unchanged scan 'remove what is stored with estoraje-files rm, and run this again'
 
+    check_tree_unchanged scan 'remove what is stored with estoraje-files rm, and run this again' &
     check_tree_claim "$place" "$claim"
     list_keys "$place/" >stored
+    wait $!
     check_stored "$place" stored
     layouts=$(inspect "$place")
     case $layouts in
