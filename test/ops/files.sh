@@ -479,9 +479,10 @@ fetches image larger
 
 begin ".netrc is used only with HTTPS, which is advised only where it helps"
 echo 'machine localhost login me password secret' >/run/.netrc
+printf '[req]\ndistinguished_name = req\n' >/run/openssl.cnf
 for name in tls other; do
-    run openssl req -x509 -config /dev/null -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=localhost \
-        -out /run/$name.crt -keyout /run/$name.crt.key
+    run openssl req -x509 -config /run/openssl.cnf -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes \
+        -subj /CN=localhost -out /run/$name.crt -keyout /run/$name.crt.key
 done
 start_proxy 'bind :8002 ssl crt /run/tls.crt
     http-request reject if { url_sub broken }
