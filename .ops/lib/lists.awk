@@ -1,6 +1,6 @@
 # Functions for the lists and the keys of estoraje-files, whose opening comment has the layout.
 
-BEGIN { PIECE_BYTES = 16777216 }
+BEGIN { PIECE_BYTES = 16777216; PIECES_MAX = 1000000 }
 
 # The current line is the entry of a file: "file NAME BYTES SUM [PIECES]".
 function is_file() { return $1 == "file" || $1 == "program" }
@@ -12,13 +12,16 @@ function count_pieces(bytes) { return int((bytes + PIECE_BYTES - 1) / PIECE_BYTE
 function piece_key(pieces, number) { return sprintf("%s/%04d", pieces, number) }
 
 # Put the keys that the current line of a list names into an array, with their sizes.
-# A copy comes after its source.
+# A copy comes after its source. A damaged size could take all memory, so a file with too
+# many pieces gets only one, with a size that no key has.
 function add_keys(place, sizes,    number, rest) {
     if ($1 == "copy")
         sizes[place "/" $2] = sizes[place "/" $3]
     if (is_file() && NF == 4)
         sizes[place "/" $2] = $3
-    if (is_file() && NF == 5)
+    if (is_file() && NF == 5 && count_pieces($3) > PIECES_MAX)
+        sizes[piece_key(place "/" $5, 0)] = -1
+    else if (is_file() && NF == 5)
         for (rest = $3 + 0; rest > 0; rest -= PIECE_BYTES)
             sizes[piece_key(place "/" $5, number++)] = rest < PIECE_BYTES ? rest : PIECE_BYTES
 }

@@ -7,7 +7,8 @@ show() { show_url "$origin/$1"; }
 
 # ---- Lists.
 
-# kind_of FILE: Print "tree" or "file" if it is one of our lists, and otherwise "foreign".
+# kind_of FILE KEY: The file has the value of that key. Print "tree" or "file" if it is one of our
+# lists, and otherwise "foreign".
 kind_of() {
     local line=''
     IFS= read -r -n 100 line <"$1" || :
@@ -16,7 +17,7 @@ kind_of() {
     elif [[ ${BASH_REMATCH[2]} == 1 ]]; then
         echo "${BASH_REMATCH[1]}"
     else
-        fail 'a list is from a later version; upgrade estoraje-files'
+        fail "the list $(show "$2") is from a later version; upgrade estoraje-files"
     fi
 }
 
@@ -80,7 +81,7 @@ inspect() {
     etag=$(header ETag plain-headers)
     if [[ $etag ]]; then echo "plain $etag"; fi
 
-    if [[ $'\n'$absent$'\n' != *$'\n'"$1/"$'\n'* ]]; then kind=$(kind_of found-list); fi
+    if [[ $'\n'$absent$'\n' != *$'\n'"$1/"$'\n'* ]]; then kind=$(kind_of found-list "$1/"); fi
     case $kind in
     foreign) echo 'foreign -' ;;
     tree | file)
@@ -125,7 +126,7 @@ inspect_around() {
     if [[ -s claim-here ]]; then echo 'claim -'; fi
     for i in "${!above[@]}"; do
         kind=foreign entries=''
-        if [[ -s list-above-$i ]]; then kind=$(kind_of "list-above-$i"); fi
+        if [[ -s list-above-$i ]]; then kind=$(kind_of "list-above-$i" "${above[i]}/"); fi
         if [[ -s old-list-above-$i ]]; then entries=$(read_old_list "old-list-above-$i"); fi
         if [[ $entries || ($1 == "${above[i]}/"* && ($kind == tree || -s claim-above-$i)) ]]; then
             echo "inside ${above[i]}"
@@ -154,7 +155,7 @@ survey() {
             if [[ $old_file ]]; then echo "= old-file ${key%/*} $old_file"; fi
             ;;
         *)
-            kind=$(kind_of "$file")
+            kind=$(kind_of "$file" "$key")
             if [[ $kind != foreign ]]; then echo "= list $key $file"; fi
             ;;
         esac

@@ -109,12 +109,15 @@ read_listing() {
         { print canonical($2), $1 }' "$1"
 }
 
-# list_keys PREFIX: Print "KEY BYTES" for each key with that prefix.
+# list_keys PREFIX [LIMIT]: Print "KEY BYTES" for each key with that prefix.
 list_keys() {
     if ! can_be_key "$1"; then return; fi
-    request "?list&sizes&prefix=$1" listing
+    request "?list&sizes${2:+&limit=$2}&prefix=$1" listing
     read_listing listing
 }
+
+# list_key KEY: Print "KEY BYTES" if it exists. It sorts before all other keys that begin with it.
+list_key() { list_keys "$1" 1 | run_awk '$1 == key ""' key="$1" -; }
 
 # ---- Many requests. A process for each would take far longer than the transfers.
 #

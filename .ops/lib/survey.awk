@@ -88,6 +88,15 @@ END {
             is_replacing[place]
     }
 
+    # A small file is whole, whatever pieces a failed put or 6.2 has left below its key.
+    for (place in kinds)
+        if (kinds[place] == "file" && place in sizes && !((place "/") in sizes) && !(place in old_files)) {
+            note(place, "file", "@" place)
+            totals[place] = sizes[place]
+            is_replacing[place]
+            delete is_unfinished[place]
+        }
+
     for (place in kinds) {
         state = place in is_replacing ? "replacing" : "complete"
         print place, kinds[place], (place in is_unfinished ? "unfinished" : state), totals[place], times[place]

@@ -537,6 +537,26 @@ run prints '1%2B1 9 10 11' list_builds
 run env keep=1 days=0 sh -c "$prune"
 run prints '1%2B1 10 11' list_builds
 
+step "It removes no file, and nothing at all if latest names no build"
+sum=$(printf %064d 0)
+store "builds/app/latest/$sum/0000=older" "builds/app/broken/$sum/0000=piece"
+run prints '4 file replacing builds/app/latest' listed builds/app/latest
+run env keep=0 days=0 sh -c "$prune"
+run prints '1%2B1 latest broken' list_builds
+publish 12
+store builds/app/latest=99
+run sh -c '! keep=0 days=0 sh -c "$0"' "$prune"
+run prints '1%2B1 broken 12 latest' list_builds
+
+begin "A damaged list neither stops ls nor rm, and one of a later version is named"
+store "lists/huge/=estoraje tree 1 2 1.0
+file f 99999999999999999999 $sum /sum-0
+end"
+run prints '2 tree unfinished lists/huge' listed lists
+run remove lists/huge
+store 'lists/later/=estoraje tree 2 2 1.0'
+fails 1 'lists/later/ is from a later version' estoraje-files ls $node/lists
+
 step "Each backup is a new file"
 run sh -ec "$(recipe 'estoraje-backup .'); $(recipe 'estoraje-backup .')"
 run prints 2 sh -c 'grep -al "^end of the export" estoraje-* | wc -l'
