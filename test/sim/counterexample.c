@@ -1,169 +1,42 @@
 /*
- * counterexample.c - Find a short story that ends with a wrong response.
+ * counterexample.c - Find a short story that goes wrong.
  *
- * We invent random stories, and run each in a child process. All begin with the
- * same command, so we run that one only once, before we fork. story.sh starts
- * this, and tells the story whose commands we print. The lab's grader does the
- * same, and also has us try and shrink stories of its own.
+ * episodes.c invents random stories, and we run each in a child process. To
+ * form a cluster takes longer than most stories do. So a batch of stories has
+ * one opening, which its own process runs only once, before it forks.
+ *
+ * story.sh starts this, and tells the story whose commands we print. The lab's
+ * grader does the same, and also has us try and shrink stories of its own.
  */
 #include "sim.h"
 
 #include <err.h>
-#include <sys/wait.h>
 
-#define OPENING "start a b c"
-constexpr int EPISODES = 14; /* In one story. */
-constexpr int COMMANDS_MAX = 8 * EPISODES;
-constexpr int COMMAND_BYTES = 48;
+#define AUDIT "audit on"
 
-/* If a counterexample has more commands, we look for a shorter one. */
+/* The batches take these in turn. The stages up to 3 leave the last two out. */
+static const char *const openings[] = {"start a b c", "start a b c d",
+                                       "start a b c", "spread a b c d"};
+constexpr int BATCH_SIZE = 25;
+
+/* If a counterexample has more commands, we look for a shorter one. A story is
+ * harder to follow if its clients see nothing wrong, or if it has a node that
+ * is no replica. Each of those counts as some more commands. */
 constexpr int SHORT_COUNT = 8;
-constexpr int FURTHER_TRIES = 3000;
+constexpr int AUDIT_COUNT = 7;
+constexpr int FOURTH_NODE_COUNT = 5;
+constexpr int FURTHER_BATCHES = 16;
 
 static struct search search;
 
-struct story {
-    char commands[COMMANDS_MAX][COMMAND_BYTES];
-    int count;
-};
+/* The batches share this with us. */
+static struct findings {
+    bool has_found;
+    struct story best;
+    time_t deadline; /* For making it shorter. */
+} *findings;
 
-/* ---- Inventing.
- *
- * A story is made of episodes, which are commands that belong together, such as
- * a write and the fault that interrupts it. In an episode, {one|other} is a
- * choice. A, B and C are different nodes, O is all nodes but A, and N is a new
- * node. # is a new value. */
-
-/* Every story has these episodes: requests that are plain or interrupted,
- * writes that a replica misses, and reads that hear from a chosen quorum. */
-static const char *const requests[] = {
-    "{get x at B;|}{put x=#|put x=#|put x=#|delete x} at {A|B|B};",
-    ("{put x=#|put x=#|put x=#|get x} at A &;{||wait {1|2|3|5|8}ms;}"
-     "{cut A from {B|O}|delay A to {B|O|O} by {10ms|1s|3s|3s}};wait 20ms;"),
-    "cut C from {A|A B};put x=# at A;",
-    "{|heal;|heal;wait 1s;}{|cut B from {A|C};}get x at {A|B|B};",
-    "get x at {A|B|C};{|get x at {A|B|C};}",
-};
-
-/* Each story has only a few of these, for the reason given in faults.c. The
- * last ones are left out in the first stages of the lab. */
-static const char *const faults[] = {
-    "{put x=#|put x=#|delete x|get x} at {A|B} &;{|wait {1|2|3|5|8}ms;}",
-    "cut A from {B|O|etcd|O etcd};",
-    "delay A to {B|O} by {3ms|10ms|300ms|1s};",
-    "{heal|disconnect A};",
-    "{|heal;}wait {20ms|1s|2s|6s};",
-    "advance A by 10s;",
-
-    /* After a version from the future, two writes choose the same time. */
-    ("advance A by 10s;put x=# at A;{|cut B from C;}put x=# at B &;"
-     "put x=# at C;wait 20ms;get x at B;get x at C;"),
-
-    /* These leave a quorum, or give it time to come back. */
-    "{kill C|power-off C};{put x=#|get x} at A;get x at B;",
-    "heal;wait {10s|10s|40s};{put x=#|get x} at A;",
-
-    "{kill A|restart A|restart O};",
-    "hang-disk {A|O|A O} for {10ms|1s};",
-    "{power-off A;restart A|power-off O;restart O|power-off A O;restart A O};",
-    "wipe B;{|heal;}{|cut A from O;}restart B;wait {1s|2s};",
-    "start N;{|cut N from {B|O};}wait {20ms|2s|2s};",
-    "remove A at B;wait {20ms|2s};",
-};
-
-/* Return how many of the faults a story may have. Stage 3 adds the two of disks
- * and power, and stage 4 the three that change the nodes. */
-static int fault_kinds(void) {
-    if (search.stage >= 4)
-        return COUNT(faults);
-    return COUNT(faults) - (search.stage == 3 ? 3 : 5);
-}
-
-static uint64_t dice;
-static char nodes[MACHINES]; /* Their names. The first three are A, B and C. */
-
-/* Return a number below `limit`. The cluster has its own source of chance. */
-static int roll(int limit) {
-    return (int)(random_next(&dice) % (uint32_t)limit);
-}
-
-/* Print the text that begins at `at`, with its choices made. It ends before a
- * "|" or a "}". */
-static void expand(FILE *out, const char *at) {
-    for (; strchr("|}", *at) == nullptr; at++) {
-        const char *choices[8];
-        long start = ftell(out);
-        int count = 0;
-
-        switch (*at) {
-        case 'A': fputc(nodes[0], out); break;
-        case 'B': fputc(nodes[1], out); break;
-        case 'C': fputc(nodes[2], out); break;
-        case 'N': fputc('a' + (int)strlen(nodes), out); break;
-        case 'O':
-            for (char name = 'a'; strchr(nodes, name) != nullptr; name++)
-                if (name != nodes[0])
-                    fprintf(out, ftell(out) > start ? " %c" : "%c", name);
-            break;
-        case '{':
-            for (int depth = 0; depth > 0 || count == 0; at++) {
-                if (*at == '{')
-                    depth++;
-                if (*at == '}')
-                    depth--;
-                if (depth == 1 && (*at == '{' || *at == '|'))
-                    choices[count++] = at + 1;
-            }
-            expand(out, choices[roll(count)]);
-            at--;
-            break;
-        default: fputc(*at, out);
-        }
-    }
-}
-
-static void invent(struct story *story) {
-    char text[sizeof story->commands];
-    FILE *out = fmemopen(text, sizeof text, "w");
-    const char *chosen[5];
-    int fault_count = 1 + roll(COUNT(chosen));
-    bool has_wiped = false;
-
-    for (int i = 0; i < fault_count; i++)
-        chosen[i] = faults[roll(fault_kinds())];
-    strncpy(nodes, "abc", sizeof nodes);
-    for (int i = 0; i < EPISODES; i++) {
-        const char *episode = roll(3) == 0 ? chosen[roll(fault_count)]
-                                           : requests[roll(COUNT(requests))];
-        int count = (int)strlen(nodes);
-        bool adds_node = strchr(episode, 'N') != nullptr;
-        bool wipes = strstr(episode, "wipe") != nullptr;
-
-        /* An episode usually has the same A, B and C as the last one. */
-        if (roll(3) == 0) {
-            int one = roll(2), other = roll(count);
-            char name = nodes[one];
-
-            nodes[one] = nodes[other];
-            nodes[other] = name;
-        }
-
-        /* With two lost disks, a correct store may serve nothing any more. */
-        if ((adds_node && count == 5) || (wipes && has_wiped))
-            continue;
-        has_wiped = has_wiped || wipes;
-        expand(out, episode);
-        if (adds_node)
-            nodes[count] = (char)('a' + count);
-    }
-    fclose(out);
-
-    story->count = 0;
-    for (char *c = strtok(text, ";"); c != nullptr; c = strtok(nullptr, ";"))
-        strcpy(story->commands[story->count++], c);
-}
-
-/* ---- Trying and shrinking. */
+/* ---- Trying. */
 
 /* Call a function for each command, with the values numbered from 1 on. */
 static void for_each_command(const struct story *story,
@@ -179,27 +52,46 @@ static void for_each_command(const struct story *story,
     }
 }
 
-static bool goes_wrong(const struct story *story) {
-    int status;
-
-    if (fork() == 0) {
-        close(STDOUT_FILENO);
-        close(STDERR_FILENO);
-        unsetenv("OWN_CODE");
+/* Run the commands of a story whose opening we have run. */
+static enum outcome story_try(const struct story *story) {
+    if (child_begin()) {
         crashes_watch();
         for_each_command(story, story_run_command);
-        _exit(0);
+        child_pass();
     }
-    wait(&status);
-    return WIFEXITED(status) && WEXITSTATUS(status) == CHECK_FAILED;
+    return child_await();
 }
 
-enum change { LEAVE_OUT, AWAIT_RESPONSE, SEND_TO_A, SEND_TO_B, CHANGES };
+/* ---- Shrinking. */
+
+enum change {
+    LEAVE_OUT,
+    AWAIT_RESPONSE,
+    HEAL_ALL,
+    MAKE_SMALL,
+    MAKE_PUT,
+    SEND_TO_A,
+    SEND_TO_B,
+    CHANGES
+};
+
+/* Put a text in the place of a part of a command, if it has that part. */
+static bool replace(char *command, const char *part, const char *text) {
+    const char *at = strstr(command, part);
+    char result[COMMAND_BYTES];
+
+    if (at == nullptr)
+        return false;
+    snprintf(result, sizeof result, "%.*s%s%s", (int)(at - command), command,
+             text, at + strlen(part));
+    strcpy(command, result);
+    return true;
+}
 
 /* Make a command simpler. Return false if the change does not apply to it. */
 static bool simplify(struct story *story, int index, enum change change) {
     char *command = story->commands[index];
-    char *ampersand = strstr(command, " &"), *at = strstr(command, " at ");
+    char *at = strstr(command, " at ");
     char name = change == SEND_TO_A ? 'a' : 'b';
 
     switch (change) {
@@ -208,10 +100,11 @@ static bool simplify(struct story *story, int index, enum change change) {
         memmove(command, story->commands + index + 1,
                 (size_t)(story->count - index) * COMMAND_BYTES);
         return true;
-    case AWAIT_RESPONSE:
-        if (ampersand != nullptr)
-            *ampersand = '\0';
-        return ampersand != nullptr;
+    case AWAIT_RESPONSE: return replace(command, " &", "");
+    case HEAL_ALL:
+        return strstr(command, "heal ") && replace(command, command, "heal");
+    case MAKE_SMALL: return replace(command, "large", "#");
+    case MAKE_PUT: return replace(command, "delete x", "put x=#");
     default:
         if (at == nullptr || at[strlen(" at ")] <= name)
             return false;
@@ -221,7 +114,7 @@ static bool simplify(struct story *story, int index, enum change change) {
 }
 
 static bool has_time(void) {
-    return time(nullptr) < search.deadline;
+    return time(nullptr) < findings->deadline;
 }
 
 /* Make a story simpler for as long as it still goes wrong. */
@@ -232,7 +125,8 @@ static void shrink(struct story *story) {
             for (int i = story->count - 1; i >= 0 && has_time(); i--) {
                 struct story simpler = *story;
 
-                if (simplify(&simpler, i, change) && goes_wrong(&simpler)) {
+                if (simplify(&simpler, i, change) &&
+                    story_try(&simpler) == WENT_WRONG) {
                     *story = simpler;
                     has_changed = true;
                 }
@@ -241,81 +135,178 @@ static void shrink(struct story *story) {
     }
 }
 
-/* Invent a story. If it goes wrong, shrink it and return true. */
-static bool find(struct story *story) {
-    invent(story);
-    if (!goes_wrong(story))
+/* Return true if a place in a command has the name of a node. */
+static bool is_name(const char *command, const char *at) {
+    return at > command && at[-1] == ' ' && *at >= 'a' && *at <= 'g' &&
+           (at[1] == ' ' || at[1] == '\0');
+}
+
+/* Let the first node that a story names trade its name with a. Stories that
+ * differ only by their names then mostly shrink to the same one. */
+static struct story with_a_first(struct story story) {
+    char first = '\0';
+
+    for (int i = 0; i < story.count; i++) {
+        for (char *at = story.commands[i]; *at != '\0'; at++) {
+            if (!is_name(story.commands[i], at))
+                continue;
+            if (first == '\0')
+                first = *at;
+            if (*at == first)
+                *at = 'a';
+            else if (*at == 'a')
+                *at = first;
+        }
+    }
+    return story;
+}
+
+static int length_of(const struct story *story) {
+    bool has_audit = story->count > 0 && is(story->commands[0], AUDIT);
+    bool has_fourth_node = !is(story->opening, openings[0]);
+
+    return story->count + (has_audit ? AUDIT_COUNT : 0) +
+           (has_fourth_node ? FOURTH_NODE_COUNT : 0);
+}
+
+/* Keep a story that does not pass, unless we have a shorter one. */
+static void findings_add(const struct story *story) {
+    if (!findings->has_found || length_of(story) < length_of(&findings->best))
+        findings->best = *story;
+    findings->has_found = true;
+}
+
+/* Try a story. If it does not pass, shrink it, keep it, and return true. */
+static bool examine(struct story story) {
+    if (story_try(&story) == PASSED)
         return false;
-    shrink(story);
+    if (!findings->has_found)
+        findings->deadline = time(nullptr) + search.seconds;
+    shrink(&story);
+
+    /* The hint of a trial may name its nodes. */
+    struct story renamed = with_a_first(story);
+    if (search.trial_path == nullptr && has_time() &&
+        story_try(&renamed) == WENT_WRONG) {
+        story = renamed;
+        shrink(&story);
+    }
+    findings_add(&story);
     return true;
+}
+
+/* ---- Batches. */
+
+/* Start the process of a batch, and run its opening. Return true in that
+ * process, and false in ours once it has ended. */
+static bool batch_begin(const struct story *first) {
+    struct story opening = {};
+
+    if (child_begin()) {
+        close(STDOUT_FILENO);
+        close(STDERR_FILENO);
+        unsetenv("OWN_CODE");
+        crashes_watch();
+        story_run_command(first->opening);
+        signal(SIGVTALRM, SIG_IGN); /* Time now passes only in children. */
+        return true;
+    }
+    strcpy(opening.opening, first->opening);
+    if (child_await() != PASSED)
+        findings_add(&opening);
+    return false;
+}
+
+/* Try one story, in a batch of its own. */
+static void try_alone(struct story story) {
+    if (!batch_begin(&story))
+        return;
+    examine(story);
+    child_pass();
+}
+
+/* Try a batch of random stories, up to the first that does not pass. */
+static void try_batch(long number, bool has_audit) {
+    int opening_count = COUNT(openings) - (search.stage < 4 ? 2 : 0);
+    uint64_t dice =
+        (uint64_t)(search.stage << 48 ^ number) * 0x2545f4914f6cdd1d;
+    struct story start = {.commands = {AUDIT}, .count = has_audit ? 1 : 0};
+
+    strcpy(start.opening, openings[number % opening_count]);
+    if (!batch_begin(&start))
+        return;
+    for (int i = 0; i < BATCH_SIZE; i++) {
+        struct story story = start;
+
+        episodes_invent(&story, search.stage, &dice);
+        if (examine(story))
+            break;
+    }
+    child_pass();
+}
+
+/* Try random stories, and return how many have passed. A given number of them
+ * is tried however long that takes, so that all machines agree. */
+static long try_at_random(void) {
+    time_t deadline = time(nullptr) + search.seconds;
+    long count = 0, number = search.first_batch;
+
+    /* The simplest story of all is the best one, if it goes wrong. */
+    try_alone((struct story){"start a b c", {"put x=# at a", "get x at b"}, 2});
+    while (!findings->has_found) {
+        if (search.tries > 0 ? count >= search.tries
+                             : time(nullptr) >= deadline)
+            return count;
+        try_batch(number++, true);
+        count += BATCH_SIZE;
+    }
+
+    /* A story may have come to its fault by a detour that shrinking cannot
+     * remove. We count the further batches, so that all machines agree. */
+    for (int i = 0; i < FURTHER_BATCHES && has_time(); i++)
+        if (length_of(&findings->best) > SHORT_COUNT)
+            try_batch(number++, false);
+    return count;
+}
+
+/* Return the story whose commands are in a file. */
+static struct story trial_read(const char *path) {
+    FILE *file = fopen(path, "r");
+    struct story story = {};
+
+    if (file == nullptr || fscanf(file, "> %47[^\n] ", story.opening) != 1)
+        errx(1, "%s does not begin with a command", path);
+    while (story.count < COMMANDS_MAX &&
+           fscanf(file, "> %47[^\n] ", story.commands[story.count]) == 1)
+        story.count++;
+    if (!feof(file))
+        errx(1, "%s has more than a story's commands", path);
+    fclose(file);
+    return story;
 }
 
 static void print_command(const char *command) {
     print_line("> %s", command);
 }
 
-/* Print the first command of all our stories, and run it. */
-static void open_with(const char *command) {
-    print_command(command);
-    story_run_command(command);
-    signal(SIGVTALRM, SIG_IGN); /* From now on, time passes only in children. */
-}
-
-/* Try the commands in a file. Return true if they go wrong, and shrink them. */
-static bool try_trial(struct story *story) {
-    FILE *file = fopen(search.trial_path, "r");
-    char opening[COMMAND_BYTES];
-
-    if (file == nullptr || fscanf(file, "> %47[^\n] ", opening) != 1)
-        errx(1, "%s does not begin with a command", search.trial_path);
-    while (story->count < COMMANDS_MAX - 1 &&
-           fscanf(file, "> %47[^\n] ", story->commands[story->count]) == 1)
-        story->count++;
-    fclose(file);
-    open_with(opening);
-    if (!goes_wrong(story))
-        return false;
-    shrink(story);
-    return true;
-}
-
-/* Try random stories. Return true if one goes wrong, and give `best` a short
- * one that does. */
-static bool try_at_random(struct story *best) {
-    struct story other;
-
-    /* The simplest story of all is the best one, if it goes wrong. */
-    open_with(OPENING);
-    *best = (struct story){{"put x=# at a", "get x at b"}, 2};
-    bool has_found = goes_wrong(best);
-    for (long count = 1; !has_found; count++) {
-        has_found = find(best);
-        if (!has_found && (count >= search.tries || !has_time())) {
-            fprintf(stderr, "None of %ld stories went wrong.\n", count);
-            return false;
-        }
-    }
-
-    /* A story may have come to its fault by a detour that shrinking cannot
-     * remove. We count the further tries, so that all machines choose alike. */
-    long tries = MIN(search.tries, FURTHER_TRIES);
-    for (long i = 0; i < tries && best->count > SHORT_COUNT && has_time(); i++)
-        if (find(&other) && other.count < best->count)
-            *best = other;
-    return true;
-}
-
 /* This fiber does a search. It prints the commands of a counterexample and
- * exits with CHECK_FAILED, or else exits with 0. */
+ * exits with CHECK_FAILED, or else says that it has none, and exits with 0. */
 void *counterexample_search(void *argument) {
-    struct story story = {};
+    long count = 1;
 
     search = *(struct search *)argument;
+    findings = shared_memory(sizeof *findings);
     tuning.watched_key = NO_KEY; /* Nobody looks at the messages. */
-    bool has_found = search.trial_path != nullptr ? try_trial(&story)
-                                                  : try_at_random(&story);
-    if (!has_found)
+    signal(SIGVTALRM, SIG_IGN);  /* No node runs in this process. */
+    if (search.trial_path != nullptr)
+        try_alone(trial_read(search.trial_path));
+    else
+        count = try_at_random();
+    if (!findings->has_found) {
+        print_line("None of %ld stories went wrong.", count);
         exit(0);
-    for_each_command(&story, print_command);
+    }
+    print_command(findings->best.opening);
+    for_each_command(&findings->best, print_command);
     exit(CHECK_FAILED);
 }

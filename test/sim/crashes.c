@@ -5,6 +5,7 @@
 #include "sim.h"
 
 #include <dlfcn.h>
+#include <err.h>
 #include <execinfo.h>
 #include <stddef.h>
 #include <sys/time.h>
@@ -66,9 +67,8 @@ static void on_check(int) {
     static int64_t checked_at = NEVER;
     static int check_count;
 
-    if (now == checked_at)
-        fail("%c is in an endless loop%s", MAX(this_machine->name, '-'),
-             crash_place());
+    if (now == checked_at && this_machine < ETCD)
+        fail("%c is in an endless loop%s", this_machine->name, crash_place());
     if (++check_count > CHECKS_MAX)
         fail("the nodes keep each other busy without end");
     checked_at = now;
@@ -82,10 +82,15 @@ void crashes_watch(void) {
                               .sa_flags = SA_ONSTACK | SA_RESTART};
     struct timeval interval = {.tv_usec = CHECK_INTERVAL};
     const int numbers[] = {SIGSEGV, SIGBUS, SIGFPE, SIGILL, SIGABRT};
+    stack_t own_stack = {.ss_sp = stack, .ss_size = sizeof stack};
+    struct itimerval timer = {interval, interval};
 
-    sigaltstack(&(stack_t){.ss_sp = stack, .ss_size = sizeof stack}, nullptr);
     for (int i = 0; i < COUNT(numbers); i++)
-        sigaction(numbers[i], &crash, nullptr);
-    sigaction(SIGVTALRM, &check, nullptr);
-    setitimer(ITIMER_VIRTUAL, &(struct itimerval){interval, interval}, nullptr);
+        if (sigaction(numbers[i], &crash, nullptr) < 0)
+            err(1, "cannot watch for crashes");
+    bool is_watching = sigaltstack(&own_stack, nullptr) == 0 &&
+                       sigaction(SIGVTALRM, &check, nullptr) == 0 &&
+                       setitimer(ITIMER_VIRTUAL, &timer, nullptr) == 0;
+    if (!is_watching)
+        err(1, "cannot watch for endless loops");
 }

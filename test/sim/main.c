@@ -9,16 +9,15 @@
  *                   key, print the requests and messages about that key.
  *   FAILURES=n      Stop after n failures (default: 10).
  *   STORY=file      Tell a story instead; see story.c.
- *   SEARCH=n        Search for a counterexample instead, for n seconds.
- *                   TRIAL=file tries only that story, TRIES=n only n random
- *                   ones, and STAGE=n only the faults of that stage of the lab.
+ *   SEARCH=n        Search for a counterexample instead, for n seconds, and
+ *                   shrink it for as long. TRIAL=file tries only that story.
+ *                   TRIES=n tries n random ones, however long that takes.
+ *                   STAGE=n has only the faults of that stage of the lab.
  */
 #include "sim.h"
 
 #include <err.h>
-#include <sys/mman.h>
 #include <sys/resource.h>
-#include <sys/wait.h>
 
 struct settings settings;
 struct tuning tuning = {.watched_key = NO_KEY};
@@ -98,25 +97,23 @@ static void *direct(void *) {
         faults_damage_idle_log();
     operator_check_scrubbing();
     operator_check_records();
-    _exit(0);
-    return nullptr;
+    child_pass();
 }
 
 /* Do the run of `seed` in a new process, and return true if it has passed. A
  * run that takes seconds of CPU time is in an endless loop. */
 static bool run(void) {
-    int status = -1;
-
-    if (fork() == 0) {
+    if (child_begin()) {
         setrlimit(RLIMIT_CPU, &(struct rlimit){10, 11});
         random_state = (uint64_t)seed * 0x2545f4914f6cdd1d;
         fiber_spawn(OUTSIDE, direct, nullptr);
         fibers_run();
     }
-    wait(&status);
-    if (status != 0 && WEXITSTATUS(status) != CHECK_FAILED)
-        print_line("SEED=%ld: crashed with wait status %d", seed, status);
-    return status == 0;
+
+    enum outcome outcome = child_await();
+    if (outcome == ENDED_EARLY)
+        print_line("SEED=%ld: crashed, or ran out of time", seed);
+    return outcome == PASSED;
 }
 
 /* Do the run of `seed` twice: silently, to learn which key fails, and then with
@@ -127,7 +124,8 @@ static bool run_with_trace(void) {
     *culprit = (struct culprit){.key = NO_KEY};
     close(STDOUT_FILENO);
     run();
-    dup2(output, STDOUT_FILENO);
+    if (dup2(output, STDOUT_FILENO) < 0)
+        err(1, "cannot get the output back");
     tuning.watched_key = culprit->key;
     is_tracing = true;
     return run();
@@ -157,6 +155,7 @@ void count_if(bool has_happened, const char *name) {
         return;
     while (c->name != nullptr && !is(c->name, name))
         c++;
+    assert(c < counters + COUNTERS_MAX - 1);
     c->name = name;
     c->total++;
 }
@@ -165,11 +164,6 @@ static long setting(const char *name, long otherwise) {
     const char *text = getenv(name);
     return text != nullptr && text[0] != '\0' ? strtol(text, nullptr, 10)
                                               : otherwise;
-}
-
-static void *shared_memory(size_t bytes) {
-    return mmap(nullptr, bytes, PROT_READ | PROT_WRITE,
-                MAP_SHARED | MAP_ANONYMOUS, -1, 0);
 }
 
 int main(int argc, char **argv) {
@@ -186,9 +180,9 @@ int main(int argc, char **argv) {
     counters = shared_memory(COUNTERS_MAX * sizeof *counters);
     culprit = shared_memory(sizeof *culprit);
     if (getenv("SEARCH") != nullptr)
-        story_search((struct search){
-            began_at + setting("SEARCH", 0), getenv("TRIAL"),
-            setting("TRIES", INT32_MAX), setting("STAGE", INT32_MAX)});
+        story_search((struct search){setting("SEARCH", 0), getenv("TRIAL"),
+                                     setting("TRIES", 0), setting("STAGE", 5),
+                                     setting("FIRST", 0)});
     if (getenv("STORY") != nullptr)
         story_main(getenv("STORY"), setting("HAS_BUG", 0) != 0);
     seed = setting("SEED", 0);
@@ -208,6 +202,8 @@ int main(int argc, char **argv) {
 
     /* The counts would push the report of a failure off the screen. */
     FILE *sorted = popen("sort -k 2", "w");
+    if (sorted == nullptr)
+        err(1, "cannot start sort");
     for (struct counter *c = counters; c->name != nullptr && failed == 0; c++)
         fprintf(sorted, "%10ld %s\n", c->total, c->name);
     pclose(sorted);

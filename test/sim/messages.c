@@ -30,7 +30,7 @@ static struct letter *letters; /* All that have been sent, the newest first. */
  * which had a record with its version. */
 static const char *record_text(const struct letter *letter) {
     for (const struct letter *l = letter; l != nullptr; l = l->next)
-        if (l->record[0] != '\0' && is_same(l->version, letter->version))
+        if (l->record[0] != '\0' && is_same_stamp(l->version, letter->version))
             return l->record;
     return "none";
 }
@@ -51,12 +51,12 @@ const char *version_name(int key, struct stamp version) {
     if (version.time == 0)
         return "v0";
     for (struct named_version *n = known[key]; n != nullptr; n = n->next) {
-        if (is_same(n->version, version))
+        if (is_same_stamp(n->version, version))
             return n->name;
-        if (n->version.time <= version.time)
-            below = MAX(below, n->number);
-        if (n->version.time >= version.time)
-            above = MIN(above, n->number);
+        if (n->version.time <= version.time && n->number > below)
+            below = n->number;
+        if (n->version.time >= version.time && n->number < above)
+            above = n->number;
         if (n->version.time == version.time)
             tie_count++;
     }

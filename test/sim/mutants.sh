@@ -4,6 +4,7 @@
 #
 # Usage: mutants.sh SIM                    Test all, or those in $ONLY.
 #        mutants.sh --plant NAME FILE      Write one to a file; describe it.
+#                                          $MUTANTS may name another list.
 #        mutants.sh --try SIM NAME STORY   Print one row of the report.
 #
 # A mutant gets up to RUNS random runs. It must be caught in one way or another.
@@ -24,7 +25,7 @@ mutant() {
     for edit in "$@"; do
         sed -i.old "$edit" "$file" || exit 1
         if cmp -s "$file" "$file.old"; then
-            echo "This edit in mutants.list no longer applies: $edit" >&2
+            echo "This edit in $MUTANTS no longer applies: $edit" >&2
             exit 1
         fi
     done
@@ -36,8 +37,8 @@ if [ "$1" = --plant ]; then
     file=$3
     cp estoraje.c "$file" || exit 1
     # shellcheck source=/dev/null
-    . test/sim/mutants.list
-    echo "mutants.list has no mutant named $wanted." >&2
+    . "${MUTANTS:=test/sim/mutants.list}"
+    echo "$MUTANTS has no mutant named $wanted." >&2
     exit 1
 fi
 

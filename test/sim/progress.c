@@ -18,8 +18,18 @@ constexpr int64_t FORGETTING_TIME = 10 * MINUTE; /* As the guide promises. */
 constexpr int64_t DELAY_MAX = 100 * MS;
 constexpr int64_t SKEW_MAX = 50 * SECOND;
 
+/* A request can sit a fault out that ends within the first of these times. The
+ * links are back within the second, and so they are after a new view. */
+constexpr int64_t BRIEF_TIME = 400 * MS;
+constexpr int64_t BRIEF_RECOVERY_TIME = 2 * SECOND;
+
 /* The last row and column are etcd's. The diagonal is for a machine itself. */
-static int64_t troubled_until[MACHINES + 1][MACHINES + 1];
+static struct trouble {
+    int64_t since, until; /* Of the last faults, which came close together. */
+    int64_t long_until;   /* The end of the last ones that were not brief. */
+} troubles[MACHINES + 1][MACHINES + 1];
+
+static int64_t noted_at; /* A fault that we find may have begun then. */
 
 /* The views so far. A story has far fewer. */
 static struct past_view {
@@ -34,10 +44,16 @@ static int64_t requested_at; /* When a client last had a request under way. */
 
 void progress_on_trouble(const struct machine *a, const struct machine *b,
                          int64_t until) {
-    int64_t *known = &troubled_until[a - machines][b - machines];
+    struct trouble *t = &troubles[a - machines][b - machines];
 
-    *known = MAX(*known, until);
-    troubled_until[b - machines][a - machines] = *known;
+    if (until <= t->until)
+        return;
+    if (noted_at > t->until + BRIEF_RECOVERY_TIME)
+        t->since = noted_at;
+    t->until = until;
+    if (until - t->since > BRIEF_TIME)
+        t->long_until = until;
+    troubles[b - machines][a - machines] = *t;
 }
 
 static void note_node(const struct machine *m) {
@@ -46,6 +62,10 @@ static void note_node(const struct machine *m) {
 
     if (!takes_part)
         progress_on_trouble(m, m, now);
+
+    /* Its peers will not learn that their connections are gone. */
+    if (m->is_off)
+        progress_on_trouble(m, m, now + 2 * BRIEF_TIME);
     progress_on_trouble(m, m, m->paused_until);
     progress_on_trouble(m, m, m->disk.hung_until);
     progress_on_trouble(m, m, m->disk.checkpoint_hung_until);
@@ -68,6 +88,8 @@ void progress_note_faults(void) {
         FOR_EACH_MACHINE(other)
             note_link(m, other);
     }
+    progress_on_trouble(ETCD, ETCD, ETCD->paused_until);
+    noted_at = now;
 }
 
 void progress_on_view(void) {
@@ -77,73 +99,93 @@ void progress_on_view(void) {
 
 /* ---- Sets of nodes. They have a bit for each slot, as those of a view do. */
 
+/* Which faults some work must get over. */
+struct patience {
+    int64_t since;       /* Any that have ended by then. */
+    int64_t brief_since; /* Brief ones that have ended by then. */
+    bool with_full_disks;
+};
+
 static bool is_well(const struct machine *a, const struct machine *b,
-                    int64_t since) {
-    return troubled_until[a - machines][b - machines] <= since;
+                    struct patience p) {
+    const struct trouble *t = &troubles[a - machines][b - machines];
+
+    return t->long_until <= p.since && t->until <= MAX(p.since, p.brief_since);
 }
 
-/* Return the nodes that have been well since a time, and so have their links
- * to a machine. */
+/* Return the nodes that have been well, with their links to a machine. */
 static unsigned well_nodes(const struct view *v, const struct machine *m,
-                           int64_t since) {
+                           struct patience p) {
     unsigned set = 0;
 
     for (int i = 0; v->names[i] != '\0'; i++) {
         const struct machine *other = v->machines[i];
+        bool has_room = p.with_full_disks || other->disk.full_until <= p.since;
 
-        if (is_well(other, other, since) && is_well(m, other, since))
+        if (has_room && is_well(other, other, p) && is_well(m, other, p))
             set |= 1u << v->slots[i];
     }
     return set;
 }
 
-/* Return true if some nodes have been well among themselves since a time, and
- * have the view that etcd has. */
-static bool work_together(unsigned set, int64_t since) {
+/* Return true if some nodes have been well among themselves, and have the view
+ * that etcd has. */
+static bool work_together(unsigned set, struct patience p) {
     for (int i = 0; etcd_view.names[i] != '\0'; i++) {
         const struct machine *m = etcd_view.machines[i];
 
         if ((set >> etcd_view.slots[i] & 1) == 0)
             continue;
-        if ((set & ~well_nodes(&etcd_view, m, since)) != 0 ||
+        if ((set & ~well_nodes(&etcd_view, m, p)) != 0 ||
             m->server->epoch() != etcd_view.epoch)
             return false;
     }
     return true;
 }
 
-static bool is_quorum(const struct view *v, unsigned set, int partition) {
-    unsigned voters = set;
-
-    for (int i = 0; v->names[i] != '\0'; i++)
-        if ((v->lost[i] >> partition & 1) != 0)
-            voters &= ~(1u << v->slots[i]);
-    return is_majority(__builtin_popcount(voters & v->old_set[partition]),
-                       v->old_set[partition]) &&
-           is_majority(__builtin_popcount(set & v->new_set[partition]),
-                       v->new_set[partition]);
-}
-
 /* ---- The demands. */
 
-/* Return true if a request that has just ended had to succeed. That is so if
- * its node has reached a quorum throughout, in each view of that time. */
+/* Return true if a request has had enough nodes in a view. A write needs a
+ * quorum, except for moments, and a delete does not mind full disks.
+ *
+ * A right read may stop asking once a quorum has answered. So it need not get
+ * over both a brief fault, which loses a QUERY, and the loss of a node. */
+static bool has_had_enough(const struct operation *op, const struct machine *m,
+                           const struct past_view *past) {
+    const struct view *v = &past->view;
+    struct sets sets = view_sets(v, partition_of_key(op->key));
+    struct patience p = {op->began_at - RECOVERY_TIME, NEVER,
+                         op->method == DELETE};
+    unsigned nodes = well_nodes(v, m, p);
+
+    if (!is_well(m, m, p) || !is_quorum(nodes, sets))
+        return false;
+    if (is_write(op) || ((sets.old_set | sets.new_set) & ~nodes) == 0)
+        return true;
+    p.brief_since = op->began_at - BRIEF_RECOVERY_TIME;
+    return past->began_at <= p.brief_since && is_well(m, m, p) &&
+           is_quorum(well_nodes(v, m, p), sets);
+}
+
+/* Return true if a request has to succeed, as far as we know by now. That is so
+ * if its node has reached enough others, in each view of that time. */
 bool progress_demands_success(const struct operation *op,
                               const struct machine *m) {
-    int64_t since = op->began_at - RECOVERY_TIME;
+    int64_t listened_at = m->process.listened_at;
+    bool has_run =
+        m->state == RUNNING && listened_at != 0 && listened_at < op->began_at;
 
     requested_at = now;
     progress_note_faults();
-    if (!is_well(m, m, since) || m->server->epoch() != etcd_view.epoch)
+    if (!has_run || m->server->epoch() != etcd_view.epoch)
         return false;
     for (int i = view_count - 1; i >= 0; i--) {
-        const struct view *v = &views[i].view;
-        unsigned reached = well_nodes(v, m, since);
+        const char *names = views[i].view.names;
 
-        if (strlen(v->names) < 2 || strchr(v->names, m->name) == nullptr ||
-            !is_quorum(v, reached, partition_of_key(op->key)))
+        if (strlen(names) < 2 || strchr(names, m->name) == nullptr ||
+            !has_had_enough(op, m, &views[i]))
             return false;
-        if (views[i].began_at <= since)
+        if (views[i].began_at <= op->began_at - RECOVERY_TIME)
             break;
     }
     return true;
@@ -151,32 +193,34 @@ bool progress_demands_success(const struct operation *op,
 
 /* A move needs etcd, a quorum of each partition, and its newcomers. */
 static bool move_is_overdue(void) {
-    int64_t since = now - MOVE_TIME;
-    unsigned well = well_nodes(&etcd_view, ETCD, since);
+    struct patience p = {.since = now - MOVE_TIME};
+    unsigned well = well_nodes(&etcd_view, ETCD, p);
 
-    if (!etcd_view.is_moving || views[view_count - 1].began_at > since)
+    if (!etcd_view.is_moving || views[view_count - 1].began_at > p.since ||
+        !is_well(ETCD, ETCD, p))
         return false;
     for (int i = 0; etcd_view.names[i] != '\0'; i++)
         if (etcd_view.is_newcomer[i] && (well >> etcd_view.slots[i] & 1) == 0)
             return false;
-    for (int p = 0; p < LOGS; p++)
-        if (!is_quorum(&etcd_view, well, p))
+    for (int partition = 0; partition < LOGS; partition++)
+        if (!is_quorum(well, view_sets(&etcd_view, partition)))
             return false;
-    return work_together(well, since);
+    return work_together(well, p);
 }
 
 /* A tombstone may stay while anything at all happens. */
 static bool cluster_has_rested(void) {
-    int64_t since = now - FORGETTING_TIME;
+    struct patience p = {.since = now - FORGETTING_TIME};
     unsigned members = 0;
 
     for (int i = 0; etcd_view.names[i] != '\0'; i++) {
-        if (etcd_view.machines[i]->disk.copy_hung_until > since)
+        if (etcd_view.machines[i]->disk.copy_hung_until > p.since)
             return false;
         members |= 1u << etcd_view.slots[i];
     }
-    return requested_at <= since && views[view_count - 1].began_at <= since &&
-           !etcd_view.is_moving && work_together(members, since);
+    return requested_at <= p.since &&
+           views[view_count - 1].began_at <= p.since && !etcd_view.is_moving &&
+           work_together(members, p);
 }
 
 /* Fail if the cluster has had long enough for its work in the background. */

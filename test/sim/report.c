@@ -81,7 +81,7 @@ static void print_node(const struct machine *m, int key) {
 }
 
 /* Print why a check has failed, and end the run. `op` is the request that has
- * gone wrong, or null. `key` may be NO_KEY. */
+ * gone wrong, or null. Without one, `key` may name the key in question. */
 void report(int key, const struct operation *op, const char *format, ...) {
     char text[1024];
     va_list args;
@@ -89,8 +89,12 @@ void report(int key, const struct operation *op, const char *format, ...) {
     va_start(args, format);
     vsnprintf(text, sizeof text, format, args);
     va_end(args);
+    if (op != nullptr)
+        key = op->key;
     if (tuning.is_story) {
-        print_line("  %s   <== WRONG", text);
+        if (op != nullptr)
+            printf("  the %s at %c", is_write(op) ? "write" : "read", op->node);
+        print_line("%s%s   <== WRONG", op != nullptr ? " " : "  ", text);
         _exit(CHECK_FAILED);
     }
 

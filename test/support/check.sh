@@ -90,7 +90,7 @@ clang-format-22 --dry-run -Werror $sources
 # clang-format leaves comments as they are.
 awk 'length > 80 { print FILENAME ":" FNR ": over 80 columns"; bad = 1 }
     END { exit bad }' $sources
-awk -f test/support/macros.awk ./*.[ch] test/support/*.[ch]
+awk -f test/support/macros.awk ./*.[ch] test/support/*.[ch] test/sim/*.[ch]
 shellcheck $scripts
 
 # Each function that the opening comment of estoraje.c names must exist. poll()

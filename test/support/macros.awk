@@ -27,7 +27,7 @@ function count_evaluations(parameter, body) {
 
     count = split(head, words, /[(, ]+/)
     for (i = 3; i <= count; i++) {
-        if (count_evaluations(words[i], body) <= 1) continue
+        if (words[i] == "" || count_evaluations(words[i], body) <= 1) continue
         print FILENAME ":" FNR ": " words[2] " evaluates " words[i] " more than once"
         has_failed = 1
     }
