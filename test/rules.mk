@@ -126,6 +126,8 @@ $(SIM)/server.so: $(PROGRAM) test/sim/server.[ch] test/sim/build.sh \
 
 lab: $(SIM)/sim ## Write the algorithm yourself, and have it graded
 	@CC='$(CC)' test/lab/lab.sh grade $<
+lab-grade: $(SIM)/sim ## Grade all stages in a student's directory afresh (DIR=...)
+	@CC='$(CC)' test/lab/lab.sh judge $< "$$DIR"
 lab-hint: ## Get a hint for the last failure in the lab
 	@test/lab/lab.sh hint
 lab-start: $(SIM)/sim ## Start a real cluster on your code (lab-stop stops it)
@@ -136,7 +138,7 @@ lab-stop:
 test-lab: $(SIM)/sim
 	@$(NEED) etcd:etcd-server
 	@CC='$(CC)' test/lab/test.sh $<
-.PHONY: lab lab-hint lab-start lab-stop test-lab
+.PHONY: lab lab-grade lab-hint lab-start lab-stop test-lab
 
 # ---- The commands in our documents. Each script in ops/ is a suite.
 

@@ -35,9 +35,16 @@ solve() {
     done
 }
 
+# unpack FILE: Take all stages from a file in which a line with "Stage" begins each.
+unpack() {
+    awk -v directory="$LAB_WORK" '$2 == "Stage" { file = directory "/" $3 ".c" } file { print >file }' "$1"
+}
+
 # A student gets each stage in turn. It fails while empty, and passes with its real bodies.
+# `make test-counterexample` gives those far more random stories.
 test_stages() {
     use real
+    export LAB_TRIES=25
     for stage in $STAGES; do
         lab grade "$SIM" >"$output" || fail "the stages before $stage do not pass"
         says "is in $LAB_WORK/$stage.c"
@@ -49,6 +56,7 @@ test_stages() {
     done
     lab grade "$SIM" >"$output" || fail 'the real bodies do not pass'
     says '^All stages pass'
+    unset LAB_TRIES
     echo 'Empty stages fail, and the real bodies pass.'
 }
 
@@ -56,8 +64,7 @@ test_stages() {
 test_other_style() {
     use cluster
     lab start "$SIM" >"$output" && fail 'a cluster starts although no stage has passed'
-    awk -v directory="$LAB_WORK" '$2 == "Stage" { file = directory "/" $3 ".c" } file { print >file }' \
-        test/lab/other-style.txt
+    unpack test/lab/other-style.txt
     sed -i 's/^    op_seal_draft(op);/& say("chosen in another style");/' "$LAB_WORK/1-register.c"
 
     port=$((20000 + $$ % 1000 * 10))
@@ -70,6 +77,35 @@ test_other_style() {
     lab stop >"$output" || fail 'the cluster does not stop'
     says 'has stopped'
     echo 'A solution in another style passes, and runs a real cluster.'
+}
+
+# A teacher's command fails unless all stages pass, and creates no file.
+test_teacher() {
+    use frugal
+    unpack test/lab/frugal-style.txt
+    lab grade "$SIM" 5-forgetting >"$output" || fail 'a frugal solution does not pass'
+
+    rm "$LAB_WORK/2-linearizability.c"
+    lab judge "$SIM" "$LAB_WORK" >"$output" && fail 'a directory passes without stage 2'
+    says '^Stage 1 passes'
+    says '^Stage 2 fails: .* has no 2-linearizability.c'
+    [ ! -e "$LAB_WORK/2-linearizability.c" ] || fail "a teacher's command creates a file"
+    lab judge "$SIM" '' >"$output" 2>&1 && fail 'no directory at all passes'
+    echo 'A frugal solution passes, and an incomplete one fails for a teacher.'
+}
+
+# Each solution in wrong.list must fail the stage with which its name begins.
+test_wrong_solutions() {
+    use wrong
+    # shellcheck disable=SC2013 # A name is one word.
+    for mutant in $(sed -n 's/^mutant \([^ ]*\).*/\1/p' test/lab/wrong.list); do
+        MUTANTS=test/lab/wrong.list test/sim/mutants.sh --plant "$mutant" "$scratch/wrong.c" >/dev/null &&
+            solve "$scratch/wrong.c" || exit 1
+        stage=$(echo "$STAGES" | grep "^${mutant%%-*}-")
+        LAB_SECONDS=0 lab grade "$SIM" "$stage" >"$output" && fail "$stage misses $mutant"
+        says '<== WRONG'
+    done
+    echo 'The solutions of wrong.list fail.'
 }
 
 # Each mutant that changes a stage's functions must fail that stage, with a hint.
@@ -111,6 +147,9 @@ test_messages() {
     breaks '*(volatile int *)a.time = 1;' "crashes \(Segmentation fault\), at $place "
     breaks 'while (true) a.time++;' "is in an endless loop, at $place "
     breaks 'is_older(a, b);' "crashes .*, at $LAB_WORK/1-register.c:[12] "
+    breaks 'exit(0);' "exits unasked, at $place "
+    breaks '(exit)(0);' 'This story has ended early'
+    breaks 'return 0; } static bool op_step(struct version a, struct version b) {' 'already has the name op_step,'
 
     # This read fetches again and again, until its time is up.
     solve estoraje.c
@@ -144,7 +183,7 @@ test_messages() {
 }
 
 # Both halves take about equally long.
-(test_stages && test_messages) &
+(test_stages && test_messages && test_teacher && test_wrong_solutions) &
 (test_other_style && test_mutants)
 status=$?
 wait $! && [ $status = 0 ]
