@@ -69,15 +69,19 @@ send_pieces() {
 # receive_pieces PIECES FIRST COUNT COPY: Fetch the pieces below that key, from the number FIRST on,
 # and also append them to the file COPY.
 receive_pieces() {
-    local number key status printer=''
+    local number key status helper helpers=()
     for ((number = $2; number < $3; number++)); do
         progress "piece $((number + 1)) of $3"
         printf -v key '%s/%04d' "$1" $number
         status=$(ask '200 404' "$key" piece-$number)
         if [[ $status == 404 ]]; then fail "the piece $(show "$key") is missing"; fi
-        if [[ $printer ]]; then wait "$printer"; fi
-        { cat piece-$number >>"$4"; cat piece-$number; rm piece-$number; } &
-        printer=$!
+        for helper in "${helpers[@]}"; do wait "$helper"; done
+        exec 4<piece-$number
+        cat <&4 &
+        helpers=($!)
+        { cat piece-$number >>"$4"; rm piece-$number; } &
+        helpers+=($!)
     done
-    if [[ $printer ]]; then wait "$printer"; fi
+    exec 4<&-
+    for helper in "${helpers[@]}"; do wait "$helper"; done
 }

@@ -108,7 +108,7 @@ has() { [[ $'\n'$1 == *$'\n'"$2 "* ]]; }
 # version_of LAYOUTS LAYOUT: Print the rest of that line, if there is one.
 version_of() { if [[ $'\n'$1 =~ $'\n'"$2 "([^$'\n']*) ]]; then echo "${BASH_REMATCH[1]}"; fi; }
 
-# inspect_around PLACE: Print what `inspect` does, and these lines. All requests run side by side.
+# inspect_around PLACE [JOB...]: Print what `inspect` does, and these lines. All requests run side by side.
 #
 #     claim -              a tree, finished or not, has a claim at the place
 #     inside TREE          the place lies in such a tree, or is the list of an old one
@@ -121,7 +121,7 @@ inspect_around() {
         jobs+=("GET $place/ 0 list-above-$i" "GET $place.sha256 0 old-list-above-$i"
             "GET ?list&limit=1&prefix=$place//tree- 0 claim-above-$i")
     done
-    inspect "$1" "${jobs[@]}"
+    inspect "$1" "${jobs[@]}" "${@:2}"
 
     if [[ -s claim-here ]]; then echo 'claim -'; fi
     for i in "${!above[@]}"; do

@@ -63,8 +63,15 @@ check_tree_unchanged() {
 
 # ---- The claim of a tree.
 
-# find_obstacle PLACE ID [CLAIM]: Print why the tree in `list` may not be stored there, if it may
-# not. CLAIM is our own. Leave the keys below the place in the file `present`.
+# look_at PLACE: Write what `inspect_around` prints into the file `layouts`, and the keys below the
+# place into `present`. Each start of curl costs as much as a hundred small files, so we use only one.
+look_at() {
+    inspect_around "$1" "GET ?list&sizes&prefix=$1/ 0 listing" >layouts
+    read_listing listing >present
+}
+
+# find_obstacle PLACE ID [CLAIM]: After `look_at`, print why the tree in `list` may not be stored
+# there, if it may not. CLAIM is our own.
 #
 # We list the claims after the keys. A put of the same tree stores its claim before its files,
 # so if we have seen one of its files, we also see its claim. If we have seen no key but our own
@@ -72,10 +79,9 @@ check_tree_unchanged() {
 find_obstacle() {
     local place=$1 id=$2 shown keys layouts advice='choose another URL, or remove it with estoraje-files rm'
     shown=$(show "$place")
-    list_keys "$place/" >present
-    keys=$(head -n 2 present | cut -d ' ' -f 1)
+    layouts=$(<layouts)
+    keys=$(run_awk 'NR > 2 { exit } { print $1 }' present)
     if [[ $keys != "${3-}" ]]; then list_keys "$place//"; fi >claims
-    layouts=$(inspect_around "$place")
 
     if has "$layouts" inside; then
         describe_inside "$place" "$layouts"
@@ -126,6 +132,7 @@ find_obstacle_below() {
 stake_claim() {
     local obstacle
     store_claim "$3" list
+    look_at "$1"
     obstacle=$(find_obstacle "$1" "$2" "$3")
     if [[ $obstacle ]]; then
         delete "$3"
@@ -133,15 +140,20 @@ stake_claim() {
     fi
 }
 
-# check_tree_claim PLACE CLAIM: If an rm has taken our claim, we may have stored files after it.
+# give_up_tree PLACE CLAIM: An rm has taken our claim, and we may have stored files after it.
 # Unless another put has come, we claim those again, so that the next put or rm knows them as ours.
-check_tree_claim() {
-    local status claims
-    status=$(ask '200 404' "$2" reply --head)
-    if [[ $status == 200 ]]; then return; fi
+give_up_tree() {
+    local claims
     claims=$(list_keys "$1//tree-")
     if [[ -z $claims ]]; then store_claim "$2" list; fi
     fail 'the claim of this put has gone, as after an rm; run this or rm again'
+}
+
+# check_tree_claim PLACE CLAIM
+check_tree_claim() {
+    local status
+    status=$(ask '200 404' "$2" reply --head)
+    if [[ $status == 404 ]]; then give_up_tree "$1" "$2"; fi
 }
 
 # ---- The files of a tree.
@@ -203,17 +215,36 @@ send_large_files() {
     done <large
 }
 
+# complete_tree PLACE ID CLAIM: Store the list, if our claim and all our keys are still there.
+complete_tree() {
+    local place=$1 id=$2 claim=$3 layouts
+    check_tree_unchanged scan 'remove what is stored with estoraje-files rm, and run this again' &
+    layouts=$(inspect "$place" "GET ?list&sizes&prefix=$place/ 0 listing")
+    read_listing listing >stored
+    wait $!
+    if [[ $(<stored) != *"$claim "* ]]; then give_up_tree "$place" "$claim"; fi
+    check_stored "$place" stored
+    case $layouts in
+    "tree $id") ;;
+    '' | old-file*) store_list "$place" "$layouts" ;; # That checksum is one of our files.
+    *) fail "another writer has stored something else at $(show "$place") meanwhile" ;;
+    esac
+    check_tree_claim "$place" "$claim"
+}
+
 # put_tree PATH PLACE
 put_tree() {
-    local place=$2 id claim obstacle layouts older_claims
+    local place=$2 id claim obstacle older_claims
     ln -s -- "$1" tree
     scan_tree >scan
     if [[ ! -s scan ]]; then fail "$1 has no files"; fi
+
+    # This first look keeps an ordinary refusal from writing anything.
+    look_at "$place" &
     describe_tree scan >list
+    wait $!
     id=$(id_of list)
     claim=$place//tree-$id-$(random_name)
-
-    # The first look keeps an ordinary refusal from writing anything. We check the list meanwhile.
     {
         check_tree_unchanged scan 'run this again'
         check_list list "$place"
@@ -227,19 +258,7 @@ put_tree() {
     older_claims=$(run_awk 'index($1, same) == 1 && $1 != ours' same="${claim%-*}" ours="$claim" claims)
     send_small_files "$place" "$claim"
     send_large_files "$place" "$claim"
-
-    check_tree_unchanged scan 'remove what is stored with estoraje-files rm, and run this again' &
-    check_tree_claim "$place" "$claim"
-    list_keys "$place/" >stored
-    wait $!
-    check_stored "$place" stored
-    layouts=$(inspect "$place")
-    case $layouts in
-    "tree $id") ;;
-    '' | old-file*) store_list "$place" "$layouts" ;; # That checksum is one of our files.
-    *) fail "another writer has stored something else at $(show "$place") meanwhile" ;;
-    esac
-    check_tree_claim "$place" "$claim"
+    complete_tree "$place" "$id" "$claim"
 
     # Each claim is a whole list, so a tree that is put again and again keeps only one.
     if [[ $older_claims ]]; then delete "$claim"; fi
