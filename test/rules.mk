@@ -110,6 +110,8 @@ counterexample: $(SIM)/sim ## Search for a short story in which estoraje.c is wr
 	@test/sim/story.sh $< search estoraje.c
 sim: $(SIM)/sim $(SIM)/server.so ## Simulate faults (RUNS=..., DURATION=..., SEED=...)
 	@$^
+sim-compare: $(SIM)/sim $(SIM)/server.so ## Check that the server behaves as that of a commit (BASE=HEAD)
+	@CC='$(CC)' test/sim/compare.sh $^ '$(or $(BASE),HEAD)'
 mutants: $(SIM)/sim ## Check that the simulation catches each planted bug
 	@test/sim/mutants.sh $<
 test-counterexample: $(SIM)/sim
@@ -120,7 +122,7 @@ $(SIM)/sim: $(filter-out %/server.c,$(wildcard test/sim/*.[ch])) | platform
 $(SIM)/server.so: $(PROGRAM) test/sim/server.[ch] test/sim/build.sh \
     test/support/constants.sh | platform
 	@$(ANNOUNCE) && CC='$(CC)' test/sim/build.sh estoraje.c $(@D) -O2 -g $(SIM_CHECKS)
-.PHONY: story stories counterexample sim mutants test-counterexample
+.PHONY: story stories counterexample sim sim-compare mutants test-counterexample
 
 # ---- The lab. lab/README.md describes it.
 

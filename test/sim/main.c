@@ -8,6 +8,7 @@
  *   SEED=n          Do one run, and print all that happens. If it fails on a
  *                   key, print the requests and messages about that key.
  *   FAILURES=n      Stop after n failures (default: 10).
+ *   DIGESTS=1       Print a digest of each run; see compare.sh.
  *   STORY=file      Tell a story instead; see story.c.
  *   SEARCH=n        Search for a counterexample instead, for n seconds, and
  *                   shrink it for as long. TRIAL=file tries only that story.
@@ -170,6 +171,7 @@ int main(int argc, char **argv) {
     long duration = setting("DURATION", 0), began_at = time(nullptr);
     long runs = setting("RUNS", duration > 0 ? INT32_MAX : 1000);
     long passed = 0, failed = 0;
+    bool has_digests = setting("DIGESTS", 0) != 0;
 
     if (argc != 2)
         errx(2, "usage: sim SERVER.so");
@@ -194,10 +196,14 @@ int main(int argc, char **argv) {
 
         if (is_late || failed >= setting("FAILURES", 10))
             break;
+        if (has_digests)
+            digest_begin();
         if (run())
             passed++;
         else
             failed++;
+        if (has_digests)
+            digest_print();
     }
 
     /* The counts would push the report of a failure off the screen. */
