@@ -43,7 +43,7 @@ TEST_CASE(each_finding_gets_its_verdict_in_each_role) {
                 {"is_corrupt is_torn", "DISCARD REFUSE SALVAGE"},
                 {"is_corrupt is_short", "DISCARD REFUSE SALVAGE"},
                 {"is_corrupt lacks_commits is_torn", "DISCARD REFUSE SALVAGE"},
-                {"lacks_commits is_torn", "REPLACE REFUSE SALVAGE"},
+                {"lacks_commits is_torn", "DISCARD REFUSE SALVAGE"},
                 {"is_short", "DISCARD REFUSE KEEP"},
                 {"is_short is_torn", "DISCARD REFUSE KEEP"},
                 {"is_short lacks_commits", "DISCARD REFUSE KEEP"},
