@@ -8,8 +8,6 @@
 
 #include <time.h>
 
-#include "../../ring.h"
-
 constexpr size_t VALUE_MAX = 16 * MIB;
 #define FIRST_LINE "estoraje export 1\n"
 #define LAST_LINE  "end of the export"
@@ -17,16 +15,12 @@ constexpr size_t VALUE_MAX = 16 * MIB;
 
 /* ---- Making files */
 
-static unsigned checksum(const char *bytes, size_t len) {
-    return (uint32_t)ring_hash(0, bytes, len);
-}
-
 /* Return a record with the right checksum and size in front of the rest. */
 static char *sealed(const char *rest) {
     size_t bytes = strlen("12345678 12345678 ") + strlen(rest);
     char *checked = text("%08zx %s", bytes, rest);
 
-    return text("%08x %s", checksum(checked, strlen(checked)), checked);
+    return text("%08x %s", checksum(checked), checked);
 }
 
 static char *record(const char *key, const char *value) {
@@ -107,7 +101,7 @@ static void last_page_put(const struct node *node, int count, size_t len) {
     for (int number = 0; count > 0; number++) {
         char *key = text("%05d", number);
 
-        if (checksum(key, strlen(key)) % 32 == 31) {
+        if (checksum(key) % 32 == 31) {
             put(node, text("/%s", key), value);
             count--;
         }
@@ -306,7 +300,7 @@ TEST_CASE(file_cannot_store_what_a_put_could_not) {
     size_t checked_len = (size_t)(strstr(file, LAST_LINE) - checked);
 
     *strchr(file, '?') = '\0';
-    memcpy(start, text("%08x", checksum(checked, checked_len)), 8);
+    memcpy(start, text("%08x", checksum_of_bytes(checked, checked_len)), 8);
     expect_imported(import(node, file, len), 400, 0);
     assert_true(node_metric(node, "keys") == 0);
 }

@@ -12,8 +12,6 @@
 #include <sys/socket.h>
 #include <time.h>
 
-#include "../../ring.h"
-
 #define HEADER "estoraje 6 03 5be07755 000002 shut 00000000011d 8f98d0d3\n"
 #define VALUE                                                       \
     "16b54caa 00000055 00060a0b0c0d0e01-a1a2a3a4a5a6a7a8 00000000 " \
@@ -55,10 +53,6 @@ static struct node *a, *b;
 
 static char *large_record(void) {
     return text(LARGE_LINE "%s\n", repeated('v', LARGE_LEN));
-}
-
-static unsigned checksum(const char *string) {
-    return (uint32_t)ring_hash(0, string, strlen(string));
 }
 
 static char *view_text(int epoch, const char *more_nodes) {

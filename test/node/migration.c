@@ -20,10 +20,6 @@
     "\nuntil 2100\n"
 #define TORN_WRITE "7d20e6b1 00000050 00060a0b0c0d0e04-a1a2"
 
-static unsigned checksum(const char *string) {
-    return (uint32_t)ring_hash(0, string, strlen(string));
-}
-
 /* Give node a the directory of a standalone node that has crashed. Log 3 has a
  * torn write, and like log 4 it has padding. */
 static void old_directory_create(void) {

@@ -62,8 +62,8 @@ if sed -n '/^\.Bd -literal/,/^\.Ed/{ /^\.Bd/!p; }; /^\..*Pa /p' .ops/*.1 |
     printf '%s\n' 'In these lines of the manual pages, write \- for - and \(ti for ~.' && exit 1
 fi
 
-# is_refused CONSTANT VALUE ADVICE: The compiler says what else must hold.
-is_refused() {
+# fails_assertion CONSTANT VALUE ADVICE: The compiler says what else must hold.
+fails_assertion() {
     test/support/constants.sh "$1=$2" <estoraje.c |
         gcc $FLAGS -I. --embed-dir=. -fsyntax-only -xc - 2>&1 | grep -q "assertion failed.*$3" ||
         { echo "estoraje.c does not refuse $2 as $1" && exit 1; }
@@ -71,9 +71,9 @@ is_refused() {
 if test/support/constants.sh NO_SUCH_NAME=1 <estoraje.c >/dev/null 2>&1; then
     echo 'constants.sh takes a name that estoraje.c lacks' && exit 1
 fi
-is_refused OPS_MAX 40000 'power of two'
-is_refused KEY_MAX 2048 FIRST_LINE_MAX
-is_refused TYPE_MAX 1023 FIRST_LINE_MAX
+fails_assertion OPS_MAX 40000 'power of two'
+fails_assertion KEY_MAX 2048 FIRST_LINE_MAX
+fails_assertion TYPE_MAX 1023 FIRST_LINE_MAX
 
 # A student's files are not ours to check.
 sources=$(find ./*.[ch] test bench -name '*.[ch]' | grep -v ^test/lab/mine/)

@@ -63,8 +63,7 @@ char *etcd_view(void) {
 void etcd_fork_view(const char *script) {
     char *lines = output("sed '$d; %s' a/view", script);
 
-    MUST("echo '%schecksum %08x' >forked", lines,
-         (uint32_t)ring_hash(0, lines, strlen(lines)));
+    MUST("echo '%schecksum %08x' >forked", lines, checksum(lines));
     etcdctl("put estoraje/view <forked");
 }
 

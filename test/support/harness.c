@@ -106,6 +106,14 @@ const char *large_value(int number) {
     return noise + number;
 }
 
+unsigned checksum_of_bytes(const char *bytes, size_t len) {
+    return (uint32_t)ring_hash(0, bytes, len);
+}
+
+unsigned checksum(const char *string) {
+    return checksum_of_bytes(string, strlen(string));
+}
+
 bool is_one_line(const char *string) {
     const char *newline = strchr(string, '\n');
 

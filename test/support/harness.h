@@ -126,6 +126,10 @@ char *random_text(size_t count, size_t percent);
  * freed. At any offset, the strings of two numbers have different contents. */
 const char *large_value(int number);
 
+/* Return the checksum that a node gives some bytes, or a string. */
+unsigned checksum_of_bytes(const char *bytes, size_t len);
+unsigned checksum(const char *string);
+
 /* Return whether a string is some text and then its only newline. */
 bool is_one_line(const char *string);
 
