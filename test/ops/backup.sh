@@ -9,7 +9,7 @@ NEEDS='nft:nftables'
 backups=/run/e/var/lib/private/estoraje-backup
 out=/run/out
 mkdir $out && mount -t tmpfs -o size=64m none $out
-on e "$(code 'enable --now estoraje-backup')"
+on e "make install; $(code 'enable --now estoraje-backup')"
 mkdir /run/e/var/tmp
 export backup=/run/backup
 

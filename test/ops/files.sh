@@ -557,6 +557,23 @@ run remove lists/huge
 store 'lists/later/=estoraje tree 2 2 1.0'
 fails 1 'lists/later/ is from a later version' estoraje-files ls $node/lists
 
+begin "The recipe for settings fetches only what has changed, and keeps its copy after a failure"
+poll=$(recipe etag-compare)
+polls() { run prints "$1" sh -c "$poll" && run prints "$2" cat settings && run prints 'settings settings.etag' echo settings*; }
+store settings=1 && polls changed 1 && polls '' 1
+store settings= && polls changed ''
+store settings=2 && polls changed 2
+rm settings && polls changed 2
+delete_keys settings && polls '' 2
+head -c 1M large >expected && run curl -f -T expected $node/settings
+for fault in 'ulimit -f 100' 'sync() { exit 137; }'; do
+    run sh -c '! sh -c "$0"' "$fault; $poll"
+    run prints 2 cat settings
+done
+run prints changed sh -c "$poll"
+run cmp expected settings
+rm expected settings*
+
 step "Each backup is a new file"
 run sh -ec "$(recipe 'estoraje-backup .'); $(recipe 'estoraje-backup .')"
 run prints 2 sh -c 'grep -al "^end of the export" estoraje-* | wc -l'

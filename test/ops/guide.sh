@@ -50,13 +50,16 @@ asks_for_consent() { sh -c "$(code 'for node in')" | grep "$(code 'create the fi
 
 list_names() { curl -s 10.0.0.1:8000/_nodes_discovery | jq -r '.[].name' | sort | xargs; }
 
+step "The README starts a node with the flags of the guide"
+run prints "$(code 'estoraje -name' README.md | sed 's/^estoraje /FLAGS=/')" cat /run/a/etc/default/estoraje
+
 step "The alerts"
 code scrape_configs >.ops/prometheus.yml
 run sh -c "cd .ops && $(code promtool)"
 run promtool test rules test/ops/alerts.yml
 
 step "The nodes have the metrics that the alerts and the guide name"
-grep -ho 'estoraje_[a-z_]\+' .ops/alerts.yml .ops/README.md | grep -v 'estoraje_node$' | sort -u >/run/metrics
+grep -ho 'estoraje_[a-z_]\+' .ops/alerts.yml .ops/README.md .ops/RECIPES.md | grep -v 'estoraje_node$' | sort -u >/run/metrics
 while read -r metric; do on a "curl 10.0.0.1:8000/_metrics | grep -w $metric"; done </run/metrics
 
 step "The check of the cluster also works in zsh"
@@ -149,6 +152,7 @@ on c "$(code 'retry-delay' | sed s/10.0.0.1/10.0.0.3/)"
 eventually is_healthy 'a b c'
 
 step "A node whose flags lack -etcd does not start"
+on d 'make install'
 on d "$(code 'systemctl enable' | sed 's/-name a .*2379/-name d -host 10.0.0.4/')"
 eventually grep 'require -etcd' /run/d/var/estoraje.log
 on d 'systemctl stop estoraje && rm /etc/default/estoraje'

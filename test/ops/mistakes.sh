@@ -41,12 +41,11 @@ for block in "$set_up_node" "$balancer" "$firewall" "$nightly"; do
     paste_fails d "alias apt-get=false
 $block"
 done
-for block in "$set_up_node" "$firewall" "$nightly"; do
-    paste_fails d "cd /var
-$block"
-done
+
+# The programs are not installed on d.
+for block in "$set_up_node" "$firewall" "$nightly"; do paste_fails d "$block"; done
 paste_fails b "$set_up_node"
-on e "$nightly"
+on e "make install; $nightly"
 paste_fails e "$nightly"
 
 step "The load balancer keeps its configuration, its passwords and its certificate"

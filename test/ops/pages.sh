@@ -302,6 +302,15 @@ run sh -c "$(recipe '/r storage.txt' | sed s/FILE.../report.html/)"
 store report text/html <report.html
 opens $NODE/report 12null
 
+step "A page has no IndexedDB, no stored worker and no dialog"
+store limits text/html <<'END'
+<script>
+const failure = attempt => { try { attempt() } catch (error) { return error.name } }
+document.title = [failure(() => indexedDB.open('a')), failure(() => new Worker('script.js')), confirm('a')].join(' ')
+</script>
+END
+opens $NODE/limits 'SecurityError SecurityError false'
+
 # policy URL [OPTION...]: Print the status and all policies of a response.
 policy() {
     ask -o /dev/null -D - "$@" | tr -d '\r' |

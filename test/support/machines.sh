@@ -12,8 +12,9 @@ host() { echo "10.0.0.$(echo "$1" | tr abcde 12347)"; }
 # on MACHINES COMMANDS: Run shell commands on one machine after the other.
 on() { for machine in $1; do run enter "$machine" "$2"; done; }
 
-# set_up MACHINES: Install the program and start a node, as the guide says.
+# set_up MACHINES: Install the programs, and start a node as the guide says. ops/package.sh tries the archive.
 set_up() {
+    on "$1" 'make install'
     for name in $1; do
         on "$name" "$(code 'systemctl enable' |
             sed "s/-name a -host 10.0.0.1/-name $name -host $(host "$name")/")"
