@@ -152,10 +152,17 @@ shorten() {
         END { flush() }'
 }
 
+# add_details STAGE: Print the story with a command that draws its messages. In stage 5, the first
+# writes only supply something to delete, so we leave theirs out.
+add_details() {
+    start=2
+    [ "${1%%-*}" != 5 ] || start=$(awk 'NR > 1 && $2 != "put" { exit } END { print NR }' "$BUILD/story")
+    awk -v start="$start" 'NR == start { print "> messages in detail" } { print }' "$BUILD/story"
+}
+
 # explain STAGE: The short story comes last, where it stays on the screen.
 explain() {
-    sed '1a\
-> messages in detail' "$BUILD/story" >"$BUILD/detailed"
+    add_details "$1" >"$BUILD/detailed"
     echo "$(title "$1") fails. These are the messages of a story that goes wrong:"
     echo
     tell "$BUILD/detailed" | shorten

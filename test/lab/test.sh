@@ -173,6 +173,11 @@ test_messages() {
     LAB_SECONDS=0 lab grade "$SIM" 5-forgetting >"$output" && fail 'the grace period may begin early'
     says '^A client read x=1 at c, after'
 
+    test/sim/mutants.sh --plant not-while-compacting "$scratch/careless.c" >/dev/null && solve "$scratch/careless.c"
+    lab grade "$SIM" 5-forgetting >"$output" && fail 'a tombstone may go during a compaction'
+    says 'a compacts its log, and copies x=1'
+    [ "$(wc -l <"$output")" -le 80 ] || fail 'the story of the compaction is long'
+
     # A failure is short, and has a sentence and a diagram.
     test/sim/mutants.sh --plant write-back "$scratch/careless.c" >/dev/null && solve "$scratch/careless.c"
     lab grade "$SIM" 2-linearizability >"$output" && fail 'a read need not write back'
