@@ -58,10 +58,10 @@ static void check_read(int key, struct stamp version, int state) {
     if (!is_quorum(nodes, sets) || history_allows_read(key, put))
         return;
     if (put == nullptr)
-        fail("%s, a read that hears only%s would find no %s", when,
-             names_of(nodes), key_names[key]);
-    fail("%s, a read that hears only%s would return %s=%s", when,
-         names_of(nodes), key_names[key], put->value);
+        fail("%s, a read that hears%s would find no %s", when, names_of(nodes),
+             key_names[key]);
+    fail("%s, a read that hears%s would return %s=%s", when, names_of(nodes),
+         key_names[key], put->value);
 }
 
 /* Try each version of a key that some replica has. */
@@ -80,6 +80,23 @@ void audit_check(void) {
     for (int key = 0; key < KEYS && is_auditing; key++)
         for (int state = 0; state < STATES && writes[key] != nullptr; state++)
             check_key(key, state);
+}
+
+/* ---- The promises of a replica. */
+
+void audit_on_promise(const char *name, struct stamp version) {
+    const struct machine *m = this_machine;
+    const struct stored *stored = disk_stored(&m->disk, key_number(name[0]));
+
+    if (is_auditing && is_older(version_parse(stored->version), version))
+        fail("%c sends a HAVE of a record of %s that a power cut would destroy",
+             m->name, name);
+}
+
+void audit_on_step_back(const char *name) {
+    if (is_auditing)
+        fail("%c replaces its record of %s by an older one", this_machine->name,
+             name);
 }
 
 /* ---- Forgetting. */

@@ -11,7 +11,7 @@
  *     O, E, N       all nodes but A, all nodes, and the newest node
  *     +             a new node
  *     .             ends a request, and waits for its result if one is due
- *     X, #          the story's key, and a new value
+ *     X, Y, #       the story's key, one of another partition, and a new value
  */
 #include "sim.h"
 
@@ -76,6 +76,17 @@ static const struct rule {
      "delay A to O by {10ms|90ms|300ms};{get X|<request>} at A &;<moment>"
      "<write> at B{| &};{|<halfway>|<moment><blow>}await results;heal E;"},
 
+    /* A read is so slow that it asks two holders, whose records differ. */
+    {2, "episode",
+     "put X=# at B.delay A to O by 300ms;get X at A &;wait {350ms|550ms};"
+     "<write> at B &;wait {100ms|250ms};<late>await results;heal E;"},
+    {2, "late", "<write> at C &;<moment>delay C to {B|E} by 3s;wait 600ms;"},
+
+    /* A request on another log comes between the steps of a write. */
+    {3, "episode",
+     "put Y=# at B.{|hang-disk O for 300ms;}{|delay A to O by 50ms;}"
+     "put X=# at A &;<moment>{get Y|put Y=#} at B.heal E;"},
+
     /* After a version from the future, writes choose the same time. Those that
      * have waited for a pause also begin at the same time. */
     {1, "episode", "advance A by {1ms|10s|10s|40s};<write> at A.<rivals>"},
@@ -101,6 +112,7 @@ static const struct rule {
     {1, "blink", "disconnect {A|A|B|C};"},
     {1, "blink", "{restart {B|C}|pause {A|B} for 300ms};"},
     {1, "blink", "cut A from {B|O};wait {20ms|300ms};{|disconnect A;}heal E;"},
+    {3, "blink", "overload {A|B C|E} for {20ms|300ms};"},
     {4, "blink", "delay A to O by 90ms;<change>heal E;"},
     {1, "last", "<request> at B &;<moment>{|<blink><moment>}<loss>"},
     {1, "last",
@@ -276,6 +288,7 @@ static void expand(const char *at, struct cast cast) {
         case 'N': fputc('a' + draft.node_count - 1, draft.text); break;
         case '+': fputc('a' + draft.node_count++, draft.text); break;
         case 'X': fputc(draft.key, draft.text); break;
+        case 'Y': fputc(draft.key == 's' ? 'x' : 's', draft.text); break;
         case '.': fputs(" &;await results;", draft.text); break;
         case '@': expand_name(cast.inner, cast); break;
         case '{': at = expand_choice(at, cast); break;

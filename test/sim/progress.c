@@ -67,6 +67,7 @@ static void note_node(const struct machine *m) {
     if (m->is_off)
         progress_on_trouble(m, m, now + 2 * BRIEF_TIME);
     progress_on_trouble(m, m, m->paused_until);
+    progress_on_trouble(m, m, m->busy_until);
     progress_on_trouble(m, m, m->disk.hung_until);
     progress_on_trouble(m, m, m->disk.checkpoint_hung_until);
 }

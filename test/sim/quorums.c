@@ -149,9 +149,10 @@ static const char *find_flaw(const struct operation *op,
     bool is_new = is_write(op) && version.time != 0;
 
     if (!quorum_has_named(h, op->began_at, is_new ? OLDER : NOT_NEWER, version))
-        return "it has missed no newer version";
+        return is_new ? "its version is above theirs"
+                      : "they have nothing newer";
     if (version.time != 0 && !quorum_has_named(h, 0, NOT_OLDER, version))
-        return "its record is safe";
+        return "they hold its record";
     return nullptr;
 }
 
@@ -164,13 +165,15 @@ static const char *find_flaw_of_absence(const struct operation *op,
         if (flaw != nullptr && (w->put == nullptr || w->put->ttl > 0) &&
             find_flaw(op, m, w->version) == nullptr)
             return nullptr;
-    return flaw != nullptr ? "the key is absent for good" : nullptr;
+    return flaw != nullptr ? "the key is absent" : nullptr;
 }
 
 /* Check the request that has got the current response from a machine. */
 void quorums_check_result(const struct operation *op, const struct machine *m) {
     const char *etag = response_after("\nETag: \"");
+    const struct hearing *last = hearings[m - machines][op->key];
     const char *flaw = nullptr;
+    bool has_epochs = false;
 
     if (!is_checking())
         return;
@@ -178,18 +181,22 @@ void quorums_check_result(const struct operation *op, const struct machine *m) {
         flaw = find_flaw_of_absence(op, m);
     else if (op->status == 200 || op->found != nullptr)
         flaw = find_flaw(op, m, version_parse(etag));
-    if (flaw != nullptr)
-        fail_op(op, "has got %d, but in no epoch has a quorum told %c that %s",
-                op->status, op->node, flaw);
+    if (flaw == nullptr)
+        return;
+    for (const struct hearing *h = last; h != nullptr; h = h->earlier)
+        if (h->have.epoch != last->have.epoch)
+            has_epochs = true;
+    fail_op(op, "has got %d, but %c has not heard from a quorum%s that %s",
+            op->status, op->node, has_epochs ? " of one epoch" : "", flaw);
 }
 
 /* ---- Moves. */
 
-/* Check a partition of a move that is about to end. Any old majority may be the
- * only holders of a write. One of those must have handed it over, unless each
- * new majority has one of them anyway. */
-void quorums_on_end_of_move(struct sets sets, unsigned done) {
-    for (unsigned set = 0; set < 1u << MACHINES && is_checking(); set++) {
+/* Return the holders of a write that the end of a move would strand, or 0. Any
+ * old majority may be the only holders. One of those must have handed the write
+ * over, unless each new majority has one of them anyway. */
+unsigned quorums_find_stranded(struct sets sets, unsigned done) {
+    for (unsigned set = 0; set < 1u << MACHINES; set++) {
         unsigned holders = set & ~sets.lost;
         int missing_count = __builtin_popcount(sets.new_set & ~holders);
 
@@ -197,7 +204,16 @@ void quorums_on_end_of_move(struct sets sets, unsigned done) {
             !is_majority(__builtin_popcount(set), sets.old_set))
             continue;
         if ((holders & done) == 0 && is_majority(missing_count, sets.new_set))
-            fail("%c ends the move, but a write on%s may not be handed over",
-                 this_machine->name, names_of(set));
+            return set;
     }
+    return 0;
+}
+
+/* Check a partition of a move that is about to end. */
+void quorums_on_end_of_move(struct sets sets, unsigned done) {
+    unsigned holders = is_checking() ? quorums_find_stranded(sets, done) : 0;
+
+    if (holders != 0)
+        fail("%c ends the move, but a write on%s may not be handed over",
+             this_machine->name, names_of(holders));
 }
