@@ -117,6 +117,34 @@ TEST_CASE(forgotten_replace_does_not_give_up_two_disks_that_are_late) {
     batch_expect(a, old_keys);
 }
 
+/* Return true if the node that has lost log 7 has done its part of the move. */
+static bool has_handed_over_without_log_7(void) {
+    const char *loss = strstr(etcd_view(), "lost 00000080 in ");
+    char lost_in[16], done_in[16];
+
+    return loss != nullptr &&
+           sscanf(loss, "lost %*s in %15s done %15s", lost_in, done_in) == 2 &&
+           strcmp(lost_in, done_in) == 0;
+}
+
+/* Node b has lost a log, so the late disk of c may have the only copy of a
+ * write in that partition. */
+TEST_CASE(member_without_a_vote_does_not_confirm_a_replacement) {
+    cluster_start("abc");
+    batch_put(a, old_keys);
+    cluster_kill("bc");
+    MUST("rm b/07.data && mv c c.disk");
+    node_spawn(b);
+    WAIT_UNTIL(has_handed_over_without_log_7());
+    c->flags = text("%s -replace", c->flags);
+    expect_kept_waiting("c", TOO_FEW);
+
+    cluster_kill("c");
+    MUST("rm -r c && mv c.disk c");
+    cluster_add("c");
+    batch_expect(b, old_keys);
+}
+
 /* After a restore, another history may have reached the members' epoch. */
 TEST_CASE(newcomer_waits_for_a_view_of_the_right_epoch_with_other_contents) {
     cluster_start("abc");

@@ -576,6 +576,21 @@ TEST_CASE(logs_get_their_commits_although_all_their_headers_are_damaged) {
     keys_expect(node, 100, "");
 }
 
+/* Then only the journal's header tells its commits from text that looks like
+ * one, for which the commits of another store stand here. */
+TEST_CASE(logs_without_any_header_get_no_commit_with_another_salt) {
+    struct node *node = node_with_journal(), *other = node_new("b");
+
+    put(node, key_in_log(7, 0), "ours");
+    node_kill(node);
+    node_start(other);
+    put(other, key_in_log(7, 0), "foreign");
+    MUST("dd if=b/estoraje.journal of=a/estoraje.journal bs=4k skip=1 seek=1");
+    MUST("sed -i '1s/./?/g' a/*.data && touch a/accept-loss");
+    node_start(node);
+    expect_read(node, key_in_log(7, 0), "ours");
+}
+
 /* The commit with "older" is from the file before the compaction. */
 TEST_CASE(commit_from_an_earlier_file_does_no_harm_to_a_log_without_header) {
     struct node *node = node_with_journal();
