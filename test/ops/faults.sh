@@ -43,7 +43,7 @@ squeeze() {
     sh -c "$command" >/run/said 2>&1
     code=$?
     run has_left_nothing
-    run umount "$TMPDIR"
+    eventually umount "$TMPDIR"
     return $code
 }
 

@@ -30,10 +30,16 @@ snapshot() {
 
 # ---- Running a command.
 
+# Print the processes of a worker that could still do something. On a busy machine, one that has got
+# SIGKILL or SIGUSR1, which are the bits 0x300, may have to wait for a processor in order to die.
+list_survivors() {
+    find /proc -maxdepth 2 -name cwd -lname "$TMPDIR/*" -printf '%h/status\n' 2>/dev/null |
+        xargs -r grep -sL '^ShdPnd:.*[1-3]..$'
+}
+
 # The command has left no file of its own, and no process.
 has_left_nothing() {
-    prints '' ls -A "$TMPDIR" && prints '' find . -maxdepth 1 -name 'partial-*' &&
-        prints '' find /proc -maxdepth 2 -name cwd -lname "$TMPDIR/*" 2>/dev/null
+    prints '' ls -A "$TMPDIR" && prints '' find . -maxdepth 1 -name 'partial-*' && prints '' list_survivors
 }
 
 # succeeds COMMAND...: What it prints is then in /run/said.
