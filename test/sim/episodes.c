@@ -66,6 +66,9 @@ static const struct rule {
     /* A write stops halfway, and other requests meet its record. */
     {1, "episode", "<halfway><episode>{|<episode>}heal E;"},
     {1, "episode", "<halfway>get X at {B|C} &;<moment><blow><sequel>heal E;"},
+    {2, "episode", "<halfway>skip <long>;wait 1500ms;get X at {A|B|C}.heal E;"},
+    {2, "episode",
+     "<halfway>fill-disk {B C|O} for 8s;wait 200ms;get X at {A|B}.heal E;"},
     {1, "halfway", "<write> at A &;delay A to {O|B C|C} by 3s;wait 10ms;"},
     {1, "halfway", "<write> at A &;<moment>cut A from {O|B C|C};wait 10ms;"},
 

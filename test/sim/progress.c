@@ -157,11 +157,19 @@ static bool has_had_enough(const struct operation *op, const struct machine *m,
     struct sets sets = view_sets(v, partition_of_key(op->key));
     struct patience p = {op->began_at - RECOVERY_TIME, NEVER,
                          op->method == DELETE};
-    unsigned nodes = well_nodes(v, m, p);
+    unsigned replicas = sets.old_set | sets.new_set;
 
+    /* Full disks do not stop a read while all three replicas are up. */
+    struct patience despite_full_disks = {p.since, p.brief_since, true};
+    bool has_all = (replicas & ~well_nodes(v, m, despite_full_disks)) == 0;
+    if (!is_write(op) && has_all && !v->is_moving &&
+        __builtin_popcount(replicas) == 3)
+        p = despite_full_disks;
+
+    unsigned nodes = well_nodes(v, m, p);
     if (!is_well(m, m, p) || !is_quorum(nodes, sets))
         return false;
-    if (is_write(op) || ((sets.old_set | sets.new_set) & ~nodes) == 0)
+    if (is_write(op) || (replicas & ~nodes) == 0)
         return true;
     p.brief_since = op->began_at - BRIEF_RECOVERY_TIME;
     return past->began_at <= p.brief_since && is_well(m, m, p) &&
