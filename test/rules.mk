@@ -46,12 +46,18 @@ FILE_SYSTEMS ?= tmpfs ext4 xfs btrfs btrfs-nocow btrfs-zstd
 
 # Debian has etcdctl in a package of its own. Without it, some tests are skipped.
 test: platform ## Run the tests (or one program: make test-http ONLY='*chunk*')
-	@echo 'The tests take five to ten minutes on two cores.'
+	@echo 'The tests take 10 to 15 minutes on two cores.'
 	@$(NEED) etcdctl:etcd-client 2>/dev/null || true
 	@$(MAKE) -s -j2 $(SERVER) $(SIM)/server.so $(SIM)/sim $(NAMES:%=build/test/%)
 	@export RESULTS=build/test/results && : >$$RESULTS; \
 	    $(MAKE) -s -j$(JOBS) --keep-going $(NAMES:%=test-%) test-sim; \
 	    test/support/run.sh --totals $$?
+
+# Here, compiling takes longer than running, so nothing is optimized.
+QUICK_TESTS = placement http api formats
+test-quick: platform ## Run the stories, 300 simulation runs and the fastest tests, in a minute
+	@$(MAKE) -s -j2 SANITIZE='$(SANITIZE:-O1=-O0)' quick-sim $(QUICK_TESTS:%=test-%)
+
 test-%: build/test/% $(SERVER)
 	@ESTORAJE='$(ESTORAJE)' test/support/run.sh $<
 test-floods: build/test/cluster_floods plain-server
@@ -94,7 +100,7 @@ $(SANITIZED): $(PROGRAM) | tools
 build/slowdisk: test/support/slowdisk.c
 	@CC='$(CC)' .ops/need.sh fuse3/fuse_opt.h:libfuse3-dev mkfs.ext4:e2fsprogs
 	mkdir -p build && $(COMPILE) -o $@ $< -lfuse3
-.PHONY: test test-floods test-threads test-file-systems test-sim soak tools plain-server
+.PHONY: test test-quick test-floods test-threads test-file-systems test-sim soak tools plain-server
 
 # ---- The simulation. sim/main.c describes its settings.
 
@@ -114,6 +120,10 @@ sim-compare: $(SIM)/sim $(SIM)/server.so ## Check that the server behaves as tha
 	@CC='$(CC)' test/sim/compare.sh $^ '$(or $(BASE),HEAD)'
 mutants: $(SIM)/sim ## Check that the simulation catches each planted bug
 	@test/sim/mutants.sh $<
+quick-sim: $(SIM)/sim
+	@test/sim/story.sh $< skim test/stories/*.txt test/stories/solutions/*.txt
+	@RUNS=300 FAILURES=1 $< build/stories/real/server.so >build/sim.log \
+	    && tail -n 1 build/sim.log || ! cat build/sim.log
 test-counterexample: $(SIM)/sim
 	@test/sim/story.sh $< test
 
@@ -122,7 +132,7 @@ $(SIM)/sim: $(filter-out %/server.c,$(wildcard test/sim/*.[ch])) | platform
 $(SIM)/server.so: $(PROGRAM) test/sim/server.[ch] test/sim/build.sh \
     test/support/constants.sh | platform
 	@$(ANNOUNCE) && CC='$(CC)' test/sim/build.sh estoraje.c $(@D) -O2 -g $(SIM_CHECKS)
-.PHONY: story stories counterexample sim sim-compare mutants test-counterexample
+.PHONY: story stories counterexample sim sim-compare quick-sim mutants test-counterexample
 
 # ---- The lab. lab/README.md describes it.
 
