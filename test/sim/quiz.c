@@ -57,6 +57,11 @@ static unsigned random_subset(unsigned set) {
     return random_next(&dice) & set;
 }
 
+/* Return about three quarters of a set. */
+static unsigned most_of(unsigned set) {
+    return set & ~random_subset(random_subset(set));
+}
+
 static unsigned random_node(unsigned set) {
     unsigned node;
 
@@ -83,7 +88,7 @@ static struct quiz quiz_invent(void) {
     bool has_sets_apart = old_nodes != members || staying != members;
 
     q.reachable = q.self | random_subset(members);
-    q.done = random_subset(members) | random_subset(members);
+    q.done = most_of(members);
     q.stale_done = random_subset(members & ~q.done);
     for (int p = 0; p < LOGS; p++) {
         struct sets *s = &q.sets[p];
@@ -91,12 +96,12 @@ static struct quiz quiz_invent(void) {
 
         s->old_set = fill_up(0, old_nodes);
         if (has_sets_apart)
-            kept &= random_subset(members) | random_subset(members);
+            kept = most_of(staying);
         s->new_set = fill_up(s->old_set & kept, staying);
         s->lost = roll(2) ? 0 : random_subset(random_subset(members));
     }
     q.partition = (int)roll(LOGS);
-    q.set = random_subset(members) | random_subset(random_subset(members));
+    q.set = roll(2) ? random_subset(members) : most_of(members);
     return q;
 }
 
