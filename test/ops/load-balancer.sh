@@ -271,7 +271,7 @@ step "The ring page draws the cluster for a reader$(command -v chromium >/dev/nu
 eventually draws_ring "$(sh -c "$passwords; echo \$reader" | sed 's/#/%23/')"
 
 step "The unit backs up the secured cluster, and only a writer can restore"
-on e "$(code 'enable --now estoraje-backup')"
+on e "make install; $(code 'enable --now estoraje-backup')"
 on e "$passwords; $(code .netrc)"
 on e "$(code 'restart estoraje-backup') | grep 'Z has [0-9]* keys$'"
 eval "$passwords"
