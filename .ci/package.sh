@@ -18,8 +18,8 @@ mkdir -p $work
 
 # For C23, glibc 2.38 has new symbols for these functions. They only add binary
 # numbers like 0b101, which we never ask for.
-"$("$@" -print-prog-name=objcopy)" --redefine-sym __isoc23_strtoll=strtoll \
-    --redefine-sym __isoc23_sscanf=__isoc99_sscanf $work/estoraje.o
+"$("$@" -print-prog-name=objcopy)" --redefine-sym __isoc23_strtol=strtol \
+    --redefine-sym __isoc23_strtoll=strtoll --redefine-sym __isoc23_sscanf=__isoc99_sscanf $work/estoraje.o
 "$@" -o $work/estoraje $work/estoraje.o $work/ring.o
 
 needed=$({ echo GLIBC_$OLDEST_GLIBC && grep -aoE 'GLIBC_2\.[0-9]+' $work/estoraje; } | sort -V | tail -n 1)
