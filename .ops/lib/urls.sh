@@ -128,6 +128,7 @@ END
     52:000:* | 56:000:*)
         if speaks_https "$1"; then message="$message; a secured cluster needs https://"; fi
         ;;
+    127:*) message='curl is missing; install it' ;;
     60:*) message="$message; name the cluster's certificate in CURL_CA_BUNDLE" ;;
     esac
     printf '%s\n' "${message:-curl has exited with $code}"

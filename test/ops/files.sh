@@ -68,6 +68,9 @@ is_refused 1 'localhost:1.*onnect' estoraje-files put one http://me:secret@local
 is_refused 1 '\.\.\.@lb.*onnect' estoraje-files put one localhost:1/secret@lb/new
 is_refused 1 '//\[::1\]:1.*onnect' estoraje-files get 'http://me:secret@[::1]:1/half' new
 mend sleep
+wrap curl 'exit 127'
+fails 1 'curl is missing' estoraje-files ls $node
+mend curl
 
 step "The commands find their shared code from a checkout and through a link, or say that it is missing"
 mkdir /run/alone
