@@ -54,7 +54,7 @@ test: platform ## Run the tests (or one program: make test-http ONLY='*chunk*')
 	    test/support/run.sh --totals $$?
 
 # Here, compiling takes longer than running, so nothing is optimized.
-QUICK_TESTS = placement http api formats
+QUICK_TESTS = http formats placement
 test-quick: platform ## Run the stories, 300 simulation runs and the fastest tests, in a minute
 	@$(MAKE) -s -j2 SANITIZE='$(SANITIZE:-O1=-O0)' quick-sim $(QUICK_TESTS:%=test-%)
 
