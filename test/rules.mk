@@ -53,7 +53,7 @@ test: platform ## Run the tests (or one program: make test-http ONLY='*chunk*')
 	    $(MAKE) -s -j$(JOBS) --keep-going $(NAMES:%=test-%) test-sim; \
 	    test/support/run.sh --totals $$?
 
-# Here, compiling takes longer than running, so nothing is optimized.
+# To optimize the server would take longer than these tests do.
 QUICK_TESTS = http formats placement
 test-quick: platform ## Run the stories, 300 simulation runs and the fastest tests, in a minute
 	@$(MAKE) -s -j2 SANITIZE='$(SANITIZE:-O1=-O0)' quick-sim $(QUICK_TESTS:%=test-%)
@@ -122,7 +122,7 @@ mutants: $(SIM)/sim ## Check that the simulation catches each planted bug
 	@test/sim/mutants.sh $<
 quick-sim: $(SIM)/sim
 	@test/sim/story.sh $< skim test/stories/*.txt test/stories/solutions/*.txt
-	@RUNS=300 FAILURES=1 $< build/stories/real/server.so >build/sim.log \
+	@RUNS=300 FAILURES=1 $< build/stories/quick/server.so >build/sim.log \
 	    && tail -n 1 build/sim.log || ! cat build/sim.log
 test-counterexample: $(SIM)/sim
 	@test/sim/story.sh $< test
