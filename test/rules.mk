@@ -127,12 +127,18 @@ quick-sim: $(SIM)/sim
 test-counterexample: $(SIM)/sim
 	@test/sim/story.sh $< test
 
+# The source of HEAD must give the same runs again, and a planted bug other ones.
+test-sim-compare: $(SIM)/sim
+	@RUNS=100 $(MAKE) -s sim-compare
+	@ONLY=write-back test/sim/mutants.sh $< >/dev/null
+	@RUNS=100 CC='$(CC)' test/sim/compare.sh $< build/mutants/write-back/server.so HEAD | grep 'differs from'
+
 $(SIM)/sim: $(filter-out %/server.c,$(wildcard test/sim/*.[ch])) | platform
 	@$(ANNOUNCE) && $(COMPILE) $(SIM_CHECKS) -rdynamic -o $@ $(filter %.c,$^) -ldl
 $(SIM)/server.so: $(PROGRAM) test/sim/server.[ch] test/sim/build.sh \
     test/support/constants.sh | platform
 	@$(ANNOUNCE) && CC='$(CC)' test/sim/build.sh estoraje.c $(@D) -O2 -g $(SIM_CHECKS)
-.PHONY: story stories counterexample sim sim-compare quick-sim mutants test-counterexample
+.PHONY: story stories counterexample sim sim-compare quick-sim mutants test-counterexample test-sim-compare
 
 # ---- The lab. lab/README.md describes it.
 
