@@ -10,13 +10,17 @@
 /* The log that holds "key". */
 static const char *path;
 
+static void key_put_twice(const struct node *node) {
+    put(node, "/key", "old-value");
+    put(node, "/key", "new-value");
+    path = node_log_with(node, "new-value");
+}
+
 /* Return a running node in which "key" was "old-value" and is "new-value". */
 static struct node *node_with_a_key(const char *flags) {
     struct node *node = node_run(flags);
 
-    put(node, "/key", "old-value");
-    put(node, "/key", "new-value");
-    path = node_log_with(node, "new-value");
+    key_put_twice(node);
     return node;
 }
 
@@ -473,8 +477,9 @@ TEST_CASE(salvage_survives_a_bad_disk_and_a_kill_at_any_step) {
 
 /* The clock stands still, so no checkpoint syncs a log. */
 TEST_CASE(disk_error_ends_the_node_and_names_the_cure) {
-    file_write("a.stopped-clock", "", 0);
-    struct node *node = node_with_a_key("");
+    struct node *node = node_run_without_timeouts("");
+
+    key_put_twice(node);
     const char *const cases[][4] = {
         {"failing-write", "PUT /key", "backup", path},
         {"over-quota", "PUT /key", "free space", path},

@@ -1,8 +1,8 @@
 /*
  * faults.c - A library that gives a node a bad disk or clock.
  *
- * It is loaded with LD_PRELOAD and replaces a few functions of libc. A fault is
- * on while the file $FAULTS.NAME exists, so node_fault() can switch it while
+ * It is loaded with LD_PRELOAD and replaces a few functions of libc. Each fault
+ * has a switch in the file $FAULTS.switches, which node_fault() can turn while
  * the node runs. These are the names:
  *
  *     failing-sync, failing-write, failing-read   the call fails with EIO
@@ -73,6 +73,8 @@
 #define _GNU_SOURCE    /* For RTLD_NEXT. */
 #undef _FORTIFY_SOURCE /* It would define functions in the headers. */
 
+#include "faults.h"
+
 #include <dlfcn.h>
 #include <errno.h>
 #include <fcntl.h>
@@ -88,6 +90,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/mman.h>
 #include <sys/socket.h>
 #include <sys/stat.h>
 #include <sys/statvfs.h>
@@ -111,17 +114,39 @@ constexpr int WIDE_POLL = 100;
 constexpr int WRONG_SECONDS = 120;
 
 /* Call the function of libc that `name` replaces. */
-#define REAL(name) (__extension__(__typeof__(name) *) dlsym(RTLD_NEXT, #name))
+#define REAL(name)                          \
+    (__extension__({                        \
+        static void *_Atomic real;          \
+        if (real == nullptr)                \
+            real = dlsym(RTLD_NEXT, #name); \
+        (__typeof__(name) *)real;           \
+    }))
 
-/* Return whether the fault is on, and leave errno alone. */
-static bool is_on(const char *fault) {
+/* A sanitizer may call our functions before the constructor has set these. */
+static const struct switches *switches;
+static char time_path[PATH_MAX];
+
+[[gnu::constructor]]
+static void faults_init(void) {
     char path[PATH_MAX];
-    int saved_errno = errno;
 
-    snprintf(path, sizeof path, "%s.%s", getenv("FAULTS"), fault);
-    bool exists = access(path, F_OK) == 0;
-    errno = saved_errno;
-    return exists;
+    snprintf(time_path, sizeof time_path, "%s/time-passed", getenv("SANDBOX"));
+    snprintf(path, sizeof path, "%s.switches", getenv("FAULTS"));
+    int fd = open(path, O_RDONLY);
+    void *bytes = mmap(nullptr, sizeof *switches, PROT_READ, MAP_SHARED, fd, 0);
+    if (bytes == MAP_FAILED) {
+        perror(path);
+        abort();
+    }
+    close(fd);
+    switches = bytes;
+}
+
+static bool is_on(const char *fault) {
+    for (int i = 0; switches != nullptr && i < switches->count; i++)
+        if (strcmp(switches->names[i], fault) == 0)
+            return switches->is_on[i];
+    return false;
 }
 
 /* Let the test know that a call has met the fault. */
@@ -424,12 +449,10 @@ ssize_t pread64(int fd, void *data, size_t len, off64_t offset) {
 
 /* Return how far the test has put the clocks of all nodes ahead. */
 static time_t passed_seconds(void) {
-    char path[PATH_MAX];
     struct stat info;
     int saved_errno = errno;
+    bool exists = stat(time_path, &info) == 0;
 
-    snprintf(path, sizeof path, "%s/time-passed", getenv("SANDBOX"));
-    bool exists = stat(path, &info) == 0;
     errno = saved_errno;
     return exists ? info.st_size : 0;
 }

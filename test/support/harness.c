@@ -9,6 +9,7 @@
 #include "harness.h"
 
 #include "../../ring.h"
+#include "faults.h"
 
 #include <arpa/inet.h>
 #include <assert.h>
@@ -16,7 +17,9 @@
 #include <fnmatch.h>
 #include <netinet/tcp.h>
 #include <poll.h>
+#include <spawn.h>
 #include <sys/ioctl.h>
+#include <sys/mman.h>
 #include <sys/param.h>
 #include <sys/socket.h>
 #include <sys/stat.h>
@@ -26,7 +29,6 @@
 #include <time.h>
 
 constexpr int NODE_LIMIT = 64;
-constexpr int FDS_MAX = 1024;
 constexpr int TESTS_MAX = 64;
 
 /* A test that takes longer has hung, and SIGALRM ends its program. */
@@ -226,23 +228,34 @@ struct rlimit file_limit_raise(rlim_t count) {
 
 /* ---- Processes */
 
+/* The shell leads a new session, and first reports to the cleaner, which kills
+ * that whole group. fork() would be slow, since tests hold much memory. */
 pid_t process_spawn(const char *command) {
-    pid_t pid = fork();
+    char *script = text("echo $$ >&3; exec 3>&- </dev/null; %s", command);
+    char *arguments[] = {"sh", "-c", script, nullptr};
+    posix_spawn_file_actions_t files;
+    posix_spawnattr_t attributes;
+    sigset_t default_signals;
+    pid_t pid;
 
-    assert_true(pid >= 0);
-    if (pid > 0)
-        return pid;
+    posix_spawn_file_actions_init(&files);
+    posix_spawn_file_actions_adddup2(&files, fileno(sandbox.cleaner), 3);
+    posix_spawn_file_actions_addclosefrom_np(&files, 4);
 
-    /* The cleaner kills the group, and so whatever the command starts. */
-    setsid();
-    dprintf(fileno(sandbox.cleaner), "%d\n", (int)getpid());
-    dup2(open("/dev/null", O_RDONLY), STDIN_FILENO);
-    for (int fd = STDERR_FILENO + 1; fd < FDS_MAX; fd++)
-        close(fd);
-    signal(SIGPIPE, SIG_DFL);
-    signal(SIGINT, SIG_DFL);
-    execl("/bin/sh", "sh", "-c", command, (char *)nullptr);
-    _exit(127);
+    sigemptyset(&default_signals);
+    sigaddset(&default_signals, SIGPIPE);
+    sigaddset(&default_signals, SIGINT);
+    posix_spawnattr_init(&attributes);
+    posix_spawnattr_setsigdefault(&attributes, &default_signals);
+    posix_spawnattr_setflags(&attributes,
+                             POSIX_SPAWN_SETSID | POSIX_SPAWN_SETSIGDEF);
+
+    int error =
+        posix_spawn(&pid, "/bin/sh", &files, &attributes, arguments, environ);
+    assert_int_equal(error, 0);
+    posix_spawn_file_actions_destroy(&files);
+    free(script);
+    return pid;
 }
 
 /* Return the exit code, or -1 if the process is running. It remains a zombie
@@ -277,6 +290,14 @@ struct node *node_new(const char *name) {
     return node;
 }
 
+/* Open the file with a node's switches, of which a new one has none. */
+static int switches_open(const struct node *node) {
+    int fd = open(text("%s.switches", node->name), O_RDWR | O_CREAT, 0644);
+
+    assert_int_equal(ftruncate(fd, sizeof(struct switches)), 0);
+    return fd;
+}
+
 void node_spawn(struct node *node) {
     const char *name = node->name;
     const char *preload = "";
@@ -291,6 +312,7 @@ void node_spawn(struct node *node) {
         shell("cat %s >>%s.earlier.log && rm %s", log, name, log);
     if (node->can_have_faults) {
         EXPECT(faults_library != nullptr, "build/faults.so is missing");
+        close(switches_open(node));
 
         /* LD_PRELOAD splits at spaces, which the library's path may have. */
         if (access("faults.so", F_OK) != 0)
@@ -319,8 +341,12 @@ struct node *node_run(const char *flags) {
 }
 
 struct node *node_run_without_timeouts(const char *flags) {
-    file_write("a.stopped-clock", "", 0);
-    return node_run(flags);
+    struct node *node = node_new("a");
+
+    node->flags = flags;
+    node_fault(node, "stopped-clock", true);
+    node_start(node);
+    return node;
 }
 
 /* Send a signal, unless it is 0, and wait for the node's end. No other signal
@@ -615,16 +641,29 @@ bool node_start_until_step(struct node *node, int step) {
     return is_killed;
 }
 
+/* Return the index of a fault's switch, and add that switch if it is new. */
+static int switch_find(struct switches *switches, const char *fault) {
+    for (int i = 0; i < switches->count; i++)
+        if (strcmp(switches->names[i], fault) == 0)
+            return i;
+    assert_true(switches->count < SWITCHES_MAX);
+    assert_true(strlen(fault) < sizeof switches->names[0]);
+    strcpy(switches->names[switches->count], fault);
+    return switches->count++;
+}
+
 void node_fault(const struct node *node, const char *fault, bool is_on) {
-    char *marker = text("%s.%s", node->name, fault);
+    int fd = switches_open(node);
+    struct switches *switches = mmap(nullptr, sizeof *switches,
+                                     PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
 
     assert_true(node->can_have_faults);
-    if (is_on) {
-        unlink(text("%s.met", marker));
-        file_write(marker, "", 0);
-    } else {
-        unlink(marker);
-    }
+    assert_true(switches != MAP_FAILED);
+    if (is_on)
+        unlink(text("%s.%s.met", node->name, fault));
+    switches->is_on[switch_find(switches, fault)] = is_on;
+    munmap(switches, sizeof *switches);
+    close(fd);
 }
 
 void node_await_hang(const struct node *node, const char *fault) {
