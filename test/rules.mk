@@ -37,7 +37,8 @@ PLAIN   = $(if $(IS_OURS),estoraje,$(ESTORAJE))
 # cluster/etcd.c is called cluster_etcd. `make test` starts the slow ones first.
 NODE_TESTS    := $(patsubst test/node/%.c,%,$(wildcard test/node/*.c))
 CLUSTER_TESTS := $(patsubst test/cluster/%.c,cluster_%,$(wildcard test/cluster/*.c))
-NAMES         := $(filter-out %_floods %_soak,$(CLUSTER_TESTS)) $(NODE_TESTS)
+SLOWEST       := journal migration storage
+NAMES         := $(SLOWEST) $(filter-out $(SLOWEST) %_floods %_soak,$(CLUSTER_TESTS) $(NODE_TESTS))
 JOBS          ?= 6
 
 # `make test` runs a DISK_TEST_CASE on one file system, most often tmpfs.
@@ -93,7 +94,7 @@ $(CLUSTER_TESTS:%=build/test/%): build/test/cluster_%: test/cluster/%.c $(HARNES
 	@$(ANNOUNCE) && $(LINK_TEST)
 build/%.o: %.c $(HEADERS) | tools
 	@$(ANNOUNCE) && $(COMPILE) $(CMOCKA_H) -O0 -c -o $@ $<
-build/faults.so: test/support/faults.c | tools
+build/faults.so: test/support/faults.c test/support/faults.h | tools
 	@$(ANNOUNCE) && $(COMPILE) -shared -fPIC -o $@ $< -ldl
 $(SANITIZED): $(PROGRAM) | tools
 	@$(ANNOUNCE) && $(COMPILE) $(SANITIZE) -o $@ estoraje.c ring.c
@@ -162,7 +163,8 @@ test-lab: $(SIM)/sim
 
 OPS_TARGETS := $(patsubst test/ops/%.sh,test-%,$(wildcard test/ops/*.sh))
 
-test-ops: $(OPS_TARGETS) ## Try the README and the guide (or one suite: make test-backup)
+# These two take longest, so they start first.
+test-ops: test-bench test-quickstart $(OPS_TARGETS) ## Try the README and the guide (or one suite: make test-backup)
 $(OPS_TARGETS): test-%: plain-server
 	@test/ops/$*.sh
 .PHONY: test-ops $(OPS_TARGETS)
