@@ -281,7 +281,7 @@ int process_wait(pid_t pid) {
 /* ---- Nodes */
 
 struct node *node_new(const char *name) {
-    assert_true(sandbox.node_count < NODE_LIMIT);
+    assert(sandbox.node_count < NODE_LIMIT);
     struct node *node = &sandbox.nodes[sandbox.node_count++];
 
     *node = (struct node){.name = strdup(name), .prefix = "", .flags = ""};
@@ -646,8 +646,8 @@ static int switch_find(struct switches *switches, const char *fault) {
     for (int i = 0; i < switches->count; i++)
         if (strcmp(switches->names[i], fault) == 0)
             return i;
-    assert_true(switches->count < SWITCHES_MAX);
-    assert_true(strlen(fault) < sizeof switches->names[0]);
+    assert(switches->count < SWITCHES_MAX);
+    assert(strlen(fault) < sizeof switches->names[0]);
     strcpy(switches->names[switches->count], fault);
     return switches->count++;
 }
@@ -658,7 +658,7 @@ void node_fault(const struct node *node, const char *fault, bool is_on) {
                                      PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
 
     assert_true(node->can_have_faults);
-    assert_true(switches != MAP_FAILED);
+    assert(switches != MAP_FAILED);
     if (is_on)
         unlink(text("%s.%s.met", node->name, fault));
     switches->is_on[switch_find(switches, fault)] = is_on;
