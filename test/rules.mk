@@ -128,7 +128,7 @@ quick-sim: $(SIM)/sim
 test-counterexample: $(SIM)/sim
 	@test/sim/story.sh $< test
 
-# The source of HEAD must give the same runs again, and a planted bug other ones.
+# The comparison with HEAD must pass for the unchanged server, and fail for a mutant.
 test-sim-compare: $(SIM)/sim
 	@RUNS=100 $(MAKE) -s sim-compare
 	@ONLY=write-back test/sim/mutants.sh $< >/dev/null
@@ -163,7 +163,7 @@ test-lab: $(SIM)/sim
 
 OPS_TARGETS := $(patsubst test/ops/%.sh,test-%,$(wildcard test/ops/*.sh))
 
-# These two take longest, so they start first.
+# The benchmark and the quick start take longest, so they start first.
 test-ops: test-bench test-quickstart $(OPS_TARGETS) ## Try the README and the guide (or one suite: make test-backup)
 $(OPS_TARGETS): test-%: plain-server
 	@test/ops/$*.sh

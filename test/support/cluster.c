@@ -441,9 +441,9 @@ static const struct node *load_choose_node(void) {
     return node_named(load.names[(size_t)random() % strlen(load.names)]);
 }
 
-/* glibc 2.41 blocks signals in the thread that calls fork(). If the child ends
- * before that call has returned, its SIGCHLD goes to our client's thread. A
- * read from a socket with a timeout would then fail, even without a handler. */
+/* posix_spawn() blocks signals in the thread that calls it. If a child ends
+ * during that call, its SIGCHLD goes to our client's thread. A read from a
+ * socket with a timeout would then fail, even without a handler. */
 static void sigchld_block(void) {
     sigset_t signals;
 

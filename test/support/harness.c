@@ -228,8 +228,8 @@ struct rlimit file_limit_raise(rlim_t count) {
 
 /* ---- Processes */
 
-/* The shell leads a new session, and first reports to the cleaner, which kills
- * that whole group. fork() would be slow, since tests hold much memory. */
+/* The shell starts a session and sends its pid to the cleaner, which will kill
+ * the whole group. fork() would be slow, as tests can use a lot of memory. */
 pid_t process_spawn(const char *command) {
     char *script = text("echo $$ >&3; exec 3>&- </dev/null; %s", command);
     char *arguments[] = {"sh", "-c", script, nullptr};
@@ -290,7 +290,7 @@ struct node *node_new(const char *name) {
     return node;
 }
 
-/* Open the file with a node's switches, of which a new one has none. */
+/* Open the file with a node's switches, and create it if it is missing. */
 static int switches_open(const struct node *node) {
     int fd = open(text("%s.switches", node->name), O_RDWR | O_CREAT, 0644);
 
