@@ -14,8 +14,8 @@
 #   PAIRS     how many pairs of runs a ratio comes from; 3
 #   ROUNDS    how often a long run or a figure without a ratio is measured; 3
 #   LONG_RUN  the seconds of a run in the cases "sustained", "volumes" and "overload"; 30
-#   OVERLOADS the loads of the case "overload"; 'reads remote_reads uploads writes
-#             listings exports'
+#   OVERLOADS the loads of the case "overload"; 'reads remote_reads uploads
+#             cluster_uploads writes late_writes listings exports'
 #   CROWD     how many clients the case "crowd" has; 10000
 #   KEYS      how many keys the case "keys" stores; 1000000
 #   PORT      the servers use the 30 ports after this one; 21000
@@ -33,6 +33,7 @@ KIB=1024
 MIB=1048576
 RATIO='Times as fast'
 dir=
+wrapper=
 . bench/tools.sh
 . bench/hot.sh
 . bench/crowd.sh

@@ -1,15 +1,16 @@
 # shellcheck shell=sh disable=SC2034,SC2154 # bench.sh shares our variables.
 # The case "overload", in which clients ask a node for more than it can do, and try
-# again after an error. Each node has a disk of 60 MB/s, the slowest that it is made for.
+# again after an error. Each node has a disk of 60 MB/s, the slowest that it is made for,
+# or one that takes a second for a sync of any size.
 
 WARM_UP=6 # Requests time out after five seconds, so a collapse has begun by then.
 
 # ---- Clients. Each function takes the number of clients, and sets $rate.
 
-# list_requests SEED: Print a configuration for curl. Each request has one of the
+# list_requests CLIENT: Print a configuration for curl. Each request has one of the
 # lines of $dir/paths, at random, and sends the file $upload if that is set.
 list_requests() {
-    awk -v seed="$1" -v url="$(url "$server")" -v upload="$upload" '
+    awk -v seed="$1" -v url="$(url $((1 + $1 % loaded_count)))" -v upload="$upload" '
         { paths[NR] = $0 }
         END {
             srand(seed)
@@ -51,7 +52,7 @@ flood_with_curl() {
 flood_with_writes() { run_wrk 1 write_flood "$1" 2 $((WARM_UP + LONG_RUN)); }
 flood_with_listings() { run_wrk 1 list_flood "$1" 2 $((WARM_UP + LONG_RUN)); }
 
-# ---- Stores. Each function sets $server to the node that gets the load.
+# ---- Stores. The first $loaded_count nodes share the load.
 
 # start_on_slow_disks NODES
 start_on_slow_disks() {
@@ -60,7 +61,7 @@ start_on_slow_disks() {
         mount_volume "$n" 16000 1 60 4000
     done
     start_estoraje "$1"
-    server=1
+    loaded_count=1
     upload=
     head -c $((16 * MIB)) /dev/urandom >"$dir/value"
 }
@@ -70,7 +71,7 @@ store_large_values() {
     while read -r path; do
         http -T "$dir/value" "$(url 1)$path" || fail "node 1 does not store a value of 16 MiB"
     done <"$dir/paths"
-    await_servers is_repaired "$server"
+    await_servers is_repaired 1
     for n in $nodes; do
         sync --file-system "$dir/server$n"
     done
@@ -96,10 +97,29 @@ prepare_uploads() {
     upload=$dir/value
 }
 
+prepare_cluster_uploads() {
+    start_on_slow_disks 3
+    seq -f /large-%g 100000 >"$dir/paths"
+    upload=$dir/value
+    loaded_count=3
+}
+
 prepare_writes() {
     start_on_slow_disks 1
     keys=100000000
     value_bytes=$((48 * KIB))
+}
+
+# strace delays the syncs of the node's workers. A volume with such a latency would
+# also hold up the event loop, whenever the file system reads a block of its own.
+prepare_late_writes() {
+    command -v strace >/dev/null || fail 'the load late_writes needs strace'
+    begin 1
+    wrapper='strace -D -f --seccomp-bpf -o /dev/null -e fdatasync -e inject=fdatasync:delay_exit=1s'
+    start_estoraje 1
+    wrapper=
+    keys=100000000
+    value_bytes=$((64 * KIB))
 }
 
 prepare_listings() {
@@ -123,7 +143,7 @@ measure_overload() {
     case " ${OVERLOADS:-$1} " in *" $1 "*) ;; *) return 0 ;; esac
     rates=
     for factor in 1 4 16; do
-        case $factor:$1 in 1:* | *:uploads | *:writes) "prepare_$1" ;; esac
+        case $factor:$1 in 1:* | *uploads | *writes) "prepare_$1" ;; esac
         "flood_with_$2" $((factor * $3))
         record "$4, from $3 clients" "$factor × the clients" "$rate"
         rates="$rates $rate"
@@ -141,7 +161,9 @@ case_overload() {
     measure_overload reads curl 12 'reads/s of 16 MiB'
     measure_overload remote_reads curl 12 'reads/s of 16 MiB without a copy'
     measure_overload uploads curl 12 'uploads/s of 16 MiB'
+    measure_overload cluster_uploads curl 12 'uploads/s of 16 MiB'
     measure_overload writes writes 600 'writes/s of 48 KiB'
+    measure_overload late_writes writes 450 'writes/s of 64 KiB with syncs of a second'
     measure_overload listings listings 60 'listings/s of 1000 keys'
     measure_overload exports curl 12 'exports/s of 10 × 256 KiB'
 }
