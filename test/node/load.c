@@ -498,33 +498,72 @@ TEST_CASE(import_gets_504_once_it_has_waited_for_a_turn_for_a_minute) {
                         "imported 0 keys, and stopped: " NO_BUFFERS);
 }
 
-/* Send four of the largest values to a disk that hangs for two seconds, and
- * return how many of them have got their turns by then. */
-static int slow_writes_admitted(const struct node *node, const char *prefix) {
-    const char *value = repeated('v', VALUE_MAX);
+/* Send values to a disk that hangs for so many seconds, and return how many of
+ * them have got their turns at once. Those must end with the status. */
+static int slow_writes_admitted(const struct node *node, int count,
+                                size_t bytes, int seconds, int status) {
+    static int key;
+    const char *value = repeated('v', bytes);
     double keys = node_metric(node, "keys");
-    FILE *writers[4];
+    FILE *writers[count];
 
     node_fault(node, "hanging-sync", true);
-    for (size_t i = 0; i < COUNT(writers); i++) {
+    for (int i = 0; i < count; i++) {
         writers[i] = http_connect(node);
-        upload_deliver(node, writers[i], text("PUT %s%zu", prefix, i), value);
+        upload_deliver(node, writers[i], text("PUT /%d", key++), value);
     }
-    pass_time(2);
-    int count = (int)(node_metric(node, "keys") - keys);
+    int admitted = (int)(node_metric(node, "keys") - keys);
+    pass_time(seconds);
     node_fault(node, "hanging-sync", false);
-    for (size_t i = 0; i < COUNT(writers); i++)
-        assert_int_equal(http_finish(writers[i]).status, 200);
-    return count;
+    for (int i = 0; i < count; i++)
+        assert_int_equal(http_finish(writers[i]).status, status);
+    return admitted;
 }
 
-TEST_CASE(slow_writes_shrink_their_budget_for_a_few_seconds) {
+TEST_CASE(writes_that_time_out_shrink_their_budget_for_a_few_seconds) {
     struct node *node = node_run_without_timeouts("");
 
-    assert_int_equal(slow_writes_admitted(node, "/first"), 4);
-    assert_int_equal(slow_writes_admitted(node, "/second"), 2);
+    assert_int_equal(slow_writes_admitted(node, 4, VALUE_MAX, 5, 504), 4);
+    assert_int_equal(slow_writes_admitted(node, 4, VALUE_MAX, 0, 200), 2);
+    assert_int_equal(slow_writes_admitted(node, 4, VALUE_MAX, 0, 200), 3);
     pass_time(5);
-    assert_int_equal(slow_writes_admitted(node, "/third"), 4);
+    assert_int_equal(slow_writes_admitted(node, 4, VALUE_MAX, 0, 200), 4);
+}
+
+/* A smaller budget would not make such a disk any faster. */
+TEST_CASE(writes_that_are_slow_but_in_time_keep_their_budget) {
+    struct node *node = node_run_without_timeouts("");
+
+    for (int i = 0; i < 2; i++)
+        assert_int_equal(slow_writes_admitted(node, 4, VALUE_MAX, 2, 200), 4);
+    for (int i = 0; i < 2; i++)
+        assert_int_equal(slow_writes_admitted(node, 450, 64 * KIB, 2, 200),
+                         450);
+}
+
+/* Until it has ended, each of these uploads needs room for 16 MiB. */
+TEST_CASE(chunked_upload_counts_with_its_real_size_once_it_has_ended) {
+    constexpr int CLIENTS = 100;
+    constexpr size_t BYTES = 70 * KIB;
+    struct node *node = node_run_without_timeouts("");
+    FILE *clients[CLIENTS];
+
+    node_fault(node, "hanging-sync", true);
+    for (int i = 0; i < CLIENTS; i++) {
+        clients[i] = http_start(node, text("PUT /%d", i), CHUNKED, nullptr);
+        http_print(clients[i], text("%zx\r\n", BYTES));
+        http_write(clients[i], noise, BYTES);
+        http_print(clients[i], "\r\n0\r\n\r\n");
+        WAIT_UNTIL(node_metric(node, "keys") == i + 1);
+    }
+    assert_in_range(node_metric(node, "buffer_bytes"), CLIENTS * BYTES,
+                    CLIENTS * (BYTES + KIB));
+
+    node_fault(node, "hanging-sync", false);
+    for (int i = 0; i < CLIENTS; i++) {
+        assert_int_equal(http_finish(clients[i]).status, 200);
+        expect_noise(http(node, text("GET /%d", i), "", nullptr), BYTES);
+    }
 }
 
 /* The fillers use up the budget of small writes. */
@@ -544,7 +583,10 @@ TEST_CASE(small_write_leaves_the_queue_in_time_but_an_import_stays) {
     upload_deliver(node, writer, "PUT /refused", value);
 
     pass_time(3);
-    assert_int_equal(http_finish(writer).status, 503);
+    struct response refusal = http_finish(writer);
+    assert_int_equal(refusal.status, 503);
+    assert_string_equal(response_header(refusal, "Retry-After"), "1");
+    assert_non_null(strstr(refusal.body, "turn"));
     node_fault(node, "hanging-sync", false);
     assert_int_equal(http_finish(importer).status, 200);
     for (int i = 0; i < FILLERS; i++)
