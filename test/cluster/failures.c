@@ -96,6 +96,19 @@ TEST_CASE(frozen_or_starved_node_goes_unnoticed) {
     load_finish();
 }
 
+/* Each dial to c, and each call to etcd, holds a worker for as long as it
+ * takes. The load needs the syncs of both a and b. */
+TEST_CASE(silent_peer_goes_unnoticed_after_threads_have_run_out) {
+    cluster_start("abc");
+    node_fault(a, "no-threads", true);
+    node_fault(a, "silent-hosts", true);
+    node_kill(c);
+    node_await_hang(a, "silent-hosts");
+    load_start("ab", SEAMLESS);
+    await_unreachable(a, 1);
+    load_finish();
+}
+
 /* A clock that is ahead must not make the value expire for good, and must not
  * give a write a version that later ones cannot beat. */
 TEST_CASE(node_with_a_wrong_clock_is_left_out) {

@@ -37,6 +37,13 @@
  *     starved          each poll() returns 300 ms late
  *     wide-poll        is met by a poll() of over 100 descriptors, which works
  *     few-threads      the process gets at most 128 threads
+ *     no-threads       it gets no further thread
+ *     bsd-bind         SO_REUSEADDR lets an address bind beside a wildcard, as
+ *                      on a BSD, if both nodes have this fault
+ *     host-down        connect() fails with EHOSTDOWN
+ *     silent-hosts     connect() waits while it is on
+ *     accept-ENFILE    accept() fails with this error, and adds an "x" to the
+ *                      file $FAULTS.trace; so with EMFILE, ENOMEM and ENOBUFS
  *     wrong-clock      the time of day is two minutes ahead
  *     fast-clock       it is 45 seconds ahead, which the other nodes tolerate
  *     stopped-clock    the monotonic clock stands still, so nothing times out
@@ -503,6 +510,49 @@ ssize_t writev(int fd, const struct iovec *parts, int count) {
     return failure(EAGAIN);
 }
 
+/* On Linux, it is SO_REUSEPORT that allows this. */
+int bind(int fd, __CONST_SOCKADDR_ARG address, socklen_t len) {
+    int reuses = 0;
+
+    getsockopt(fd, SOL_SOCKET, SO_REUSEADDR, &reuses,
+               &(socklen_t){sizeof reuses});
+    if (is_on("bsd-bind"))
+        setsockopt(fd, SOL_SOCKET, SO_REUSEPORT, &reuses, sizeof reuses);
+    return REAL(bind)(fd, address, len);
+}
+
+int connect(int fd, __CONST_SOCKADDR_ARG address, socklen_t len) {
+    hang_if("silent-hosts");
+    if (!is_on("host-down"))
+        return REAL(connect)(fd, address, len);
+    note_meeting("host-down");
+    return failure(EHOSTDOWN);
+}
+
+/* Return the error that a fault named "accept-E..." asks for, or 0. */
+static int accept_error(void) {
+    static const int errors[] = {ENFILE, EMFILE, ENOMEM, ENOBUFS};
+    char fault[32];
+
+    for (size_t i = 0; i < sizeof errors / sizeof *errors; i++) {
+        snprintf(fault, sizeof fault, "accept-%s", strerrorname_np(errors[i]));
+        if (is_on(fault))
+            return errors[i];
+    }
+    return 0;
+}
+
+int accept(int fd, __SOCKADDR_ARG address, socklen_t *len) {
+    int error = accept_error();
+
+    if (error == 0)
+        return REAL(accept)(fd, address, len);
+    FILE *trace = trace_open();
+    fputc('x', trace);
+    fclose(trace);
+    return failure(error);
+}
+
 /* glibc frees the entries of a list one by one, so we may join lists. */
 int getaddrinfo(const char *host, const char *port,
                 const struct addrinfo *hints, struct addrinfo **result) {
@@ -544,6 +594,8 @@ int pthread_create(pthread_t *thread, const pthread_attr_t *attributes,
     static int thread_count = 1;
 
     if (thread_count >= FEW_THREADS && is_on("few-threads"))
+        return EAGAIN;
+    if (is_on("no-threads"))
         return EAGAIN;
     thread_count++;
     return REAL(pthread_create)(thread, attributes, run, argument);
