@@ -12,7 +12,7 @@
 set -u
 
 # Only their stories find these, so they get random runs only if RUNS is set.
-STORY_ONLY='clean-slate late-have misplaced-note no-old-requests one-witness skipped-epoch'
+STORY_ONLY='clean-slate late-have misplaced-note no-old-requests one-witness skipped-epoch slow-bystander'
 
 # This file lists the mutants that have been caught so far.
 CAUGHT=build/mutants/caught
