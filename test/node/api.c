@@ -514,7 +514,8 @@ TEST_CASE(video_and_audio_have_a_policy_that_runs_no_script) {
             assert_string_equal(
                 response_header(response, "Content-Security-Policy"),
                 "default-src 'none'; media-src 'self'; "
-                "style-src 'unsafe-inline'");
+                "style-src 'unsafe-inline'; "
+                "form-action 'none'; base-uri 'none'");
         }
     }
 }

@@ -497,6 +497,23 @@ TEST_CASE(disk_error_ends_the_node_and_names_the_cure) {
     }
 }
 
+/* XFS drops a page that it has failed to write, so a read may find other bytes
+ * before any sync has reported the failure. The journal has the record. */
+TEST_CASE(page_whose_write_has_failed_is_not_called_corrupt) {
+    struct node *node = node_run_without_timeouts("");
+
+    key_put_twice(node);
+    node_fault(node, "failing-log-sync", true);
+    node_damage(node, "new-value");
+    http_expect(node, "GET /key", "", nullptr, 0);
+    expect_exit(node, 1, text("cannot sync %s", path));
+    assert_int_equal(node_logged(node, "corrupt"), 0);
+
+    node_fault(node, "failing-log-sync", false);
+    node_start(node);
+    expect_read(node, "/key", "new-value");
+}
+
 /* The clock stands still, so the header does not cover the records yet. */
 TEST_CASE(failed_read_is_not_taken_for_a_torn_write) {
     struct node *node = node_run_without_timeouts("");
