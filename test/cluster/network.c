@@ -166,7 +166,7 @@ TEST_CASE(value_that_a_link_cannot_carry_is_counted_and_not_sent_nonstop) {
 }
 
 /* For a machine that is off, a router sometimes says nothing, and sometimes
- * that the machine or its network is unreachable. */
+ * that the machine or its network is unreachable. FreeBSD says "down". */
 TEST_CASE(etcd_whose_machine_is_off_is_logged_once) {
     static const char *const statements[] = {
         "reject with icmp host-unreachable", "drop",
@@ -179,6 +179,12 @@ TEST_CASE(etcd_whose_machine_is_off_is_logged_once) {
         MUST("nft insert rule ip router input tcp dport %d %s", etcd.port,
              statements[i]);
         sleep_ms(LONGER_THAN_AN_ATTEMPT_MS);
+    }
+
+    /* The second call shows that the node has dealt with the first. */
+    for (int i = 0; i < 2; i++) {
+        node_fault(a, "host-down", true);
+        node_await_hang(a, "host-down");
     }
     assert_int_equal(node_logged(a, "cannot use etcd"), 1);
 }

@@ -22,6 +22,22 @@
 #define LAST_CHUNK    "0\r\n\r\n"
 #define CHUNKED_BODY  "\r\n" CHUNK LAST_CHUNK
 
+/* This starts the node of a BOTH_WAYS_TEST_CASE. */
+static struct node *(*server_run)(const char *flags);
+
+/* Define a test that runs once on a port, and once on a Unix socket. */
+#define BOTH_WAYS_TEST_CASE(name)        \
+    static void name(void);              \
+    TEST_CASE(name##_on_a_port) {        \
+        server_run = node_run;           \
+        name();                          \
+    }                                    \
+    TEST_CASE(name##_on_a_unix_socket) { \
+        server_run = node_run_on_socket; \
+        name();                          \
+    }                                    \
+    static void name(void)
+
 /* Receive the final responses up to the end of the connection. Return their
  * statuses and values, as in "200, 200 abc, 400". */
 static char *responses_receive(FILE *connection) {
@@ -77,7 +93,7 @@ static void expect_responses(FILE *connection, const char *requests,
 /* Expect each request to get the status, to store nothing, and to end its
  * connection although the client stays. The list ends with null. */
 static void expect_rejected(int status, const char *const *requests) {
-    struct node *node = node_run("");
+    struct node *node = server_run("");
 
     for (; *requests != nullptr; requests++)
         expect_responses(requests_send(node, *requests, MIB), *requests,
@@ -89,7 +105,7 @@ static void expect_rejected(int status, const char *const *requests) {
     expect_rejected(status, (const char *[]){__VA_ARGS__, nullptr})
 
 /* clang-format off */
-TEST_CASE(malformed_request_lines_are_rejected) {
+BOTH_WAYS_TEST_CASE(malformed_request_lines_are_rejected) {
     EXPECT_REJECTED(400,
         "garbage\r\n\r\n",
         "GET /key\r\n\r\n",
@@ -112,7 +128,7 @@ TEST_CASE(malformed_request_lines_are_rejected) {
         "\r" GET "\r\n");
 }
 
-TEST_CASE(malformed_headers_are_rejected) {
+BOTH_WAYS_TEST_CASE(malformed_headers_are_rejected) {
     EXPECT_REJECTED(400,
         GET ": a\r\n\r\n",
         GET "X\r\n\r\n",
@@ -131,7 +147,7 @@ TEST_CASE(malformed_headers_are_rejected) {
         "GET /key HTTP/1.1\r\n Host: h\r\n\r\n");
 }
 
-TEST_CASE(ambiguous_lengths_are_rejected) {
+BOTH_WAYS_TEST_CASE(ambiguous_lengths_are_rejected) {
     EXPECT_REJECTED(400,
         PUT LENGTH("") "\r\n",
         PUT LENGTH("+1") "\r\n1",
@@ -153,7 +169,7 @@ TEST_CASE(ambiguous_lengths_are_rejected) {
         "PUT /key HTTP/1.0\r\n" CODING("chunked") CHUNKED_BODY);
 }
 
-TEST_CASE(malformed_chunks_are_rejected) {
+BOTH_WAYS_TEST_CASE(malformed_chunks_are_rejected) {
     EXPECT_REJECTED(400,
         CHUNKED_PUT "\r\n1\r\n" LAST_CHUNK,
         CHUNKED_PUT ";a\r\n1\r\n" LAST_CHUNK,
@@ -174,7 +190,7 @@ TEST_CASE(malformed_chunks_are_rejected) {
 }
 
 /* These never end with an empty line, so the node must not wait for one. */
-TEST_CASE(hopeless_requests_are_rejected_at_once) {
+BOTH_WAYS_TEST_CASE(hopeless_requests_are_rejected_at_once) {
     const char *endless = repeated('x', 17000);
 
     EXPECT_REJECTED(400,
@@ -187,7 +203,7 @@ TEST_CASE(hopeless_requests_are_rejected_at_once) {
         text(CHUNKED_PUT "1;%s", endless));
 }
 
-TEST_CASE(lengths_over_16_mib_are_rejected) {
+BOTH_WAYS_TEST_CASE(lengths_over_16_mib_are_rejected) {
     EXPECT_REJECTED(413,
         PUT LENGTH("16777217") "\r\n1",
         PUT LENGTH("4294967297") "\r\n1",           /* 2^32 + 1 */
@@ -251,8 +267,8 @@ static const struct {
 /* clang-format on */
 
 /* TCP may cut a request anywhere, so each one is also sent byte by byte. */
-TEST_CASE(requests_mean_the_same_in_one_piece_or_many) {
-    struct node *node = node_run("-sync second");
+BOTH_WAYS_TEST_CASE(requests_mean_the_same_in_one_piece_or_many) {
+    struct node *node = server_run("-sync second");
 
     for (size_t i = 0; i < 2 * COUNT(conversations); i++) {
         const char *requests = conversations[i / 2].requests;
@@ -279,8 +295,8 @@ static struct response expect_head(FILE *connection, const char *sent,
 }
 
 /* A body after any of these responses would spoil the next status line. */
-TEST_CASE(responses_have_no_stray_bodies) {
-    FILE *c = http_connect(node_run(""));
+BOTH_WAYS_TEST_CASE(responses_have_no_stray_bodies) {
+    FILE *c = http_connect(server_run(""));
 
     expect_head(c, GET "\r\n", " 404 ");
     char *etag = response_header(
@@ -301,8 +317,8 @@ TEST_CASE(responses_have_no_stray_bodies) {
     assert_true(feof(c));
 }
 
-TEST_CASE(only_an_acceptable_request_gets_100_continue) {
-    struct node *node = node_run("");
+BOTH_WAYS_TEST_CASE(only_an_acceptable_request_gets_100_continue) {
+    struct node *node = server_run("");
     FILE *c = http_connect(node);
 
     expect_head(c, PUT CONTINUE LENGTH("1") "\r\n", " 100 ");
@@ -372,10 +388,32 @@ TEST_CASE(ipv4_loopback_counts_also_in_the_form_of_ipv6) {
 
 /* A client that imitates the messages of nodes must not learn anything, and
  * must not make the node collect endless input. */
-TEST_CASE(client_cannot_act_as_a_node) {
+BOTH_WAYS_TEST_CASE(client_cannot_act_as_a_node) {
     const char *endless = repeated('1', MIB);
 
     EXPECT_REJECTED(400, text("VIEW %s", endless), text("NODE %s", endless),
                     text("VIEW 1 0 0-0 0 16000000\n%s", endless),
                     "NODE 0000000000000000\r\nFETCH key\n");
+}
+
+/* A Unix socket has no reset, so such a stream would look complete even if it
+ * had broken off. */
+TEST_CASE(unix_socket_refuses_a_stream_in_http_1_0) {
+    const char *const lines[] = {"GET /?list", "GET /_export", "HEAD /?list"};
+    struct node *node = node_run_on_socket("");
+
+    put(node, "/key", "1");
+    for (size_t i = 0; i < COUNT(lines); i++) {
+        FILE *connection = http_connect(node);
+        bool is_head = lines[i][0] == 'H';
+
+        http_print(connection, text("%s HTTP/1.0\r\n\r\n", lines[i]));
+        struct response response = http_receive(connection, is_head);
+        assert_int_equal(response.status, 400);
+        assert_true(is_head || strstr(response.body, "HTTP/1.1") != nullptr);
+        fclose(connection);
+        http_expect(node, lines[i], "", nullptr, 200);
+    }
+    MUST("curl -fs --unix-socket socket localhost/_export >export");
+    MUST("curl -fs0 --unix-socket socket -T export localhost/_import >output");
 }

@@ -179,6 +179,109 @@ TEST_CASE(unix_socket_never_takes_the_place_of_a_file) {
     assert_string_equal(file_read("socket", nullptr), "mine\n");
 }
 
+TEST_CASE(unix_socket_that_a_crash_has_left_is_replaced) {
+    struct node *node = node_run_on_socket("");
+
+    put(node, "/key", "1");
+    node_restart(node);
+    expect_read(node, "/key", "1");
+    assert_string_equal(output("stat -c %%a socket"), "600\n");
+
+    /* A link is a file of the user's, wherever it leads. */
+    node_kill(node);
+    MUST("ln -s socket link");
+    expect_refusal(node, "-listen ./link", 1, "./link: File exists");
+    MUST("test -L link && test -S socket");
+}
+
+TEST_CASE(unix_socket_of_a_frozen_node_is_not_replaced) {
+    struct node *first = node_run_on_socket("");
+
+    put(first, "/key", "1");
+    kill(first->pid, SIGSTOP);
+    expect_refusal(node_new("b"), first->flags, 1, "./socket: File exists");
+    kill(first->pid, SIGCONT);
+    expect_read(first, "/key", "1");
+}
+
+TEST_CASE(unix_socket_of_another_user_is_not_replaced) {
+    struct node *node = node_run_on_socket("");
+
+    node_kill(node);
+    if (shell("chown $(($(id -u) + 1)) socket 2>chown.log") != 0)
+        test_skip("only root can give a file to another user");
+    expect_refusal(node, node->flags, 1, "./socket: File exists");
+}
+
+/* The second node would take over the first one's clients on 127.0.0.1. The
+ * first one's closed connections must not keep it from starting later. */
+TEST_CASE(address_that_a_wildcard_covers_is_refused_on_a_bsd) {
+    if (shell("unshare -rn ip link set lo up 2>/dev/null") != 0)
+        test_skip("unshare and ip cannot create a network namespace");
+
+    struct node *first = node_new("a"), *second = node_new("b");
+    first->prefix = "unshare -rn sh -c 'ip link set lo up && exec \"$@\"' sh";
+    first->flags = "-listen 0.0.0.0";
+    node_fault(first, "bsd-bind", true);
+    node_spawn(first);
+    WAIT_UNTIL(node_logged(first, " ready\n") == 1);
+    pid_t holder = process_start(
+        "exec nsenter -t %d -U -n --preserve-credentials sleep 1d", first->pid);
+    WAIT_UNTIL(shell("grep -qx sleep /proc/%d/comm", holder) == 0);
+
+    second->prefix = text("nsenter -t %d -U -n --preserve-credentials", holder);
+    second->port = first->port;
+    node_fault(second, "bsd-bind", true);
+    expect_refusal(second, "", 1, "in use");
+
+    MUST("%s curl -fs0 127.0.0.1:%d/?list", second->prefix, first->port);
+    node_stop(first);
+    node_spawn(second);
+    WAIT_UNTIL(node_logged(second, " ready\n") == 1);
+}
+
+/* The C library's SOMAXCONN is 4096 here, and 128 on FreeBSD. */
+TEST_CASE(backlog_is_as_long_as_the_kernel_allows) {
+    const char *raise_limit = "echo 9999 >/proc/sys/net/core/somaxconn";
+
+    if (shell("unshare -rn sh -c '%s && ss -l' >ss.log 2>&1", raise_limit) != 0)
+        test_skip("unshare and ss cannot work with a network namespace");
+    MUST("unshare -rn sh -c '%s; ip link set lo up; \"$ESTORAJE\" 2>node.log &"
+         " until ss -ltnH | grep . >listener; do sleep 0.05; done'",
+         raise_limit);
+    MUST("grep -qw 9999 listener");
+}
+
+/* The loop wakes ten times a second, and may try once each time. */
+TEST_CASE(shortage_that_stops_accepting_is_logged_once_and_waited_out) {
+    const char *const faults[] = {"accept-ENFILE", "accept-EMFILE",
+                                  "accept-ENOMEM", "accept-ENOBUFS"};
+    struct node *node = node_run("");
+
+    for (int i = 0; i < (int)COUNT(faults); i++) {
+        FILE *early = http_connect(node);
+
+        http_send(early, "GET /_health", "", nullptr, 0);
+        assert_int_equal(http_receive(early, false).status, 200);
+        int64_t began_at = now_ms();
+        MUST(": >a.trace");
+        node_fault(node, faults[i], true);
+        FILE *late = http_start(node, "GET /_health", "", nullptr);
+        WAIT_UNTIL(node_logged(node, "cannot accept") == i + 1);
+
+        http_send(early, "GET /_health", "", nullptr, 0);
+        assert_int_equal(http_finish(early).status, 200);
+        sleep_ms(300);
+        size_t attempts = strlen(file_read("a.trace", nullptr));
+        assert_in_range(attempts, 1, 10 + (now_ms() - began_at) / 50);
+
+        node_fault(node, faults[i], false);
+        assert_int_equal(http_finish(late).status, 200);
+        assert_int_equal(node_logged(node, "cannot accept"), i + 1);
+        assert_int_equal(node_logged(node, "accepted again"), i + 1);
+    }
+}
+
 /* On the name's other address, the second node would be a second store, and
  * each client would meet either of the two. */
 TEST_CASE(port_that_is_taken_on_any_address_of_the_host_is_refused) {

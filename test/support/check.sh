@@ -30,7 +30,7 @@ if [ "$1" = check-portable ]; then
     exit
 fi
 
-.ops/need.sh clang-22 musl-gcc:musl-tools clang-format-22 clang-tidy-22 shellcheck mandoc \
+.ops/need.sh clang-22 musl-gcc:musl-tools clang-format-22 clang-tidy-22 shellcheck mandoc bmake \
     cmocka.h:libcmocka-dev fuse3/fuse_opt.h:libfuse3-dev
 [ "$(gcc -dumpversion | cut -d . -f 1)" -ge 16 ] ||
     { echo 'This check needs GCC 16 or later. Put it in PATH as gcc.' >&2 && exit 1; }
@@ -41,6 +41,11 @@ export REALGCC=gcc
 for cc in gcc clang-22 musl-gcc; do
     $cc $FLAGS -Werror -O2 -o build/checked estoraje.c ring.c
 done
+
+# The make of the BSDs would otherwise build nothing, and report success.
+if MAKEFLAGS='' bmake >build/bmake.log 2>&1 || ! grep -q gmake build/bmake.log; then
+    echo 'The make of the BSDs does not stop with the advice to use gmake.' && exit 1
+fi
 
 # With only POSIX's declarations, any other call is an error. We add the two names
 # of POSIX.1-2024 that the C library does not show yet.

@@ -25,6 +25,7 @@
 #include <sys/stat.h>
 #include <sys/statvfs.h>
 #include <sys/time.h>
+#include <sys/un.h>
 #include <sys/wait.h>
 #include <time.h>
 
@@ -336,6 +337,15 @@ struct node *node_run(const char *flags) {
     struct node *node = node_new("a");
 
     node->flags = flags;
+    node_start(node);
+    return node;
+}
+
+struct node *node_run_on_socket(const char *flags) {
+    struct node *node = node_new("a");
+
+    node->socket = "socket";
+    node->flags = text("-listen ./socket %s", flags);
     node_start(node);
     return node;
 }
@@ -694,29 +704,46 @@ void pass_time(int seconds) {
 
 /* ---- The HTTP client */
 
-static FILE *socket_connect(int fd, const struct node *node) {
+static int socket_create(const struct node *node) {
+    int family = node->socket != nullptr ? AF_UNIX : AF_INET;
+
+    return socket(family, SOCK_STREAM | SOCK_CLOEXEC, 0);
+}
+
+/* Call connect() with a node's port, or with its Unix socket. */
+static int socket_dial(int fd, const struct node *node) {
     struct sockaddr_in address = loopback(node->port);
+    struct sockaddr_un path = {.sun_family = AF_UNIX};
+
+    if (node->socket != nullptr) {
+        strcpy(path.sun_path, node->socket);
+        return connect(fd, (struct sockaddr *)&path, sizeof path);
+    }
+    if (node->host != nullptr)
+        inet_pton(AF_INET, node->host, &address.sin_addr);
+    return connect(fd, (struct sockaddr *)&address, sizeof address);
+}
+
+static FILE *socket_connect(int fd, const struct node *node) {
     struct timeval patience = {.tv_sec = PATIENCE_MS / 1000};
     int on = 1;
 
-    if (node->host != nullptr)
-        inet_pton(AF_INET, node->host, &address.sin_addr);
     setsockopt(fd, SOL_SOCKET, SO_RCVTIMEO, &patience, sizeof patience);
     setsockopt(fd, SOL_SOCKET, SO_SNDTIMEO, &patience, sizeof patience);
     setsockopt(fd, IPPROTO_TCP, TCP_NODELAY, &on, sizeof on);
-    if (connect(fd, (struct sockaddr *)&address, sizeof address) == 0)
+    if (socket_dial(fd, node) == 0)
         return fdopen(fd, "r");
     close(fd);
     return nullptr;
 }
 
 FILE *http_connect(const struct node *node) {
-    return socket_connect(socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0), node);
+    return socket_connect(socket_create(node), node);
 }
 
 /* If the buffer shrank only later, the node's own would still grow to 4 MiB. */
 FILE *http_connect_narrow(const struct node *node) {
-    int fd = socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0);
+    int fd = socket_create(node);
 
     setsockopt(fd, SOL_SOCKET, SO_RCVBUF, &(int){4096}, sizeof(int));
     return socket_connect(fd, node);

@@ -182,8 +182,9 @@ int process_wait(pid_t pid);
 struct node {
     const char *name; /* The data directory is NAME, and the log NAME.log. */
     int port;
-    const char *host; /* An IPv4 address, or null for 127.0.0.1. */
-    pid_t pid;        /* It is 0 once the test has seen the process end. */
+    const char *host;   /* An IPv4 address, or null for 127.0.0.1. */
+    const char *socket; /* The path that -listen gives it, or null. */
+    pid_t pid;          /* It is 0 once the test has seen the process end. */
 
     /* These are shell text, which a test may set before it starts the node. A
      * -dataPath among the flags takes the place of the usual one. */
@@ -204,6 +205,9 @@ void node_start(struct node *node);
  * a test that keeps clients waiting for as long as a busy machine needs. */
 struct node *node_run(const char *flags);
 struct node *node_run_without_timeouts(const char *flags);
+
+/* Like node_run(), but the node listens on the Unix socket "socket". */
+struct node *node_run_on_socket(const char *flags);
 
 /* Wait until the node has ended, and return its exit code. A crash or a report
  * from a sanitizer fails the test. */
