@@ -236,7 +236,8 @@ local function print_hot_figures(summary, latency)
     local value_bytes, errors = threads[1]:get("value_bytes"), 0
     local values = summary.requests - summary.errors.status
 
-    if value_bytes >= 65536 then values = summary.bytes / value_bytes end
+    local is_read = threads[1]:get("mode_name") == "hot"
+    if is_read and value_bytes >= 65536 then values = summary.bytes / value_bytes end
     if summary.bytes == 0 then fail("no response came") end
     for _, count in pairs(summary.errors) do errors = errors + count end
     print("errors: " .. errors)
