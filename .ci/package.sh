@@ -28,8 +28,13 @@ if [ "$needed" != GLIBC_$OLDEST_GLIBC ]; then
     exit 1
 fi
 
+# The commands are linked statically, so that they also run on a Linux without glibc.
+commands=$(for name in backup files restore; do echo $work/estoraje-$name; done | xargs)
+# shellcheck disable=SC2086 # This is a list.
+make -s $commands LDFLAGS="${LDFLAGS-} -static -s"
+
 # The archive has no directories, whose owners and modes tar would impose on the system.
-make -s install EXECUTABLE=$work/estoraje DESTDIR=$work/root >/dev/null
+make -s install EXECUTABLE=$work/estoraje COMMANDS="$commands" DESTDIR=$work/root >/dev/null
 find $work/root -type f -printf '%P\n' | LC_ALL=C sort >$work/files
 tar -czf $work/archive -C $work/root --owner=root:0 --group=root:0 -T "$PWD/$work/files"
 mv $work/archive "$archive"

@@ -17,6 +17,7 @@
 #   OVERLOADS the loads of the case "overload"; 'reads remote_reads uploads
 #             cluster_uploads writes late_writes listings exports'
 #   CROWD     how many clients the case "crowd" has; 10000
+#   COMMAND_NODES  the sizes of the stores in the case "commands", such as '1 3'; 1
 #   KEYS      how many keys the case "keys" stores; 1000000
 #   PORT      the servers use the 30 ports after this one; 21000
 #   DIR       where the servers keep their data. The default is build/, because
@@ -38,6 +39,7 @@ wrapper=
 . bench/hot.sh
 . bench/crowd.sh
 . bench/overload.sh
+. bench/commands.sh
 
 # ---- Results.
 
@@ -147,7 +149,7 @@ compare() {
             sleep 0.1 # etcd commits its last writes to its database in this time.
         done
         record_rate "$1" "$(echo "$first" | tr _ ' ')" "$first_rate"
-        record_rate "$1" "$(echo "$second" | tr _ ' ')" "$second_rate"
+        record_rate "$1" "$(echo "$second" | sed 's/6_3/6.3/; s/_/ /g')" "$second_rate"
         if [ -n "$second_rate" ]; then
             record "$1" "$RATIO" "$(calculate "$first_rate / $second_rate")"
         fi

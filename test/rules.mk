@@ -98,6 +98,14 @@ build/faults.so: test/support/faults.c test/support/faults.h | tools
 	@$(ANNOUNCE) && $(COMPILE) -shared -fPIC -o $@ $< -ldl
 $(SANITIZED): $(PROGRAM) | tools
 	@$(ANNOUNCE) && $(COMPILE) $(SANITIZE) -o $@ estoraje.c ring.c
+build/command-faults.so: test/support/command-faults.c
+	@$(ANNOUNCE) && $(COMPILE) -shared -fPIC -o $@ $< -ldl
+
+# The tests run the commands with sanitizers too.
+CHECKED_COMMANDS = $(addprefix build/commands/,$(notdir $(COMMANDS)))
+$(CHECKED_COMMANDS): BUILD = @$(ANNOUNCE) && $(COMPILE) $(SANITIZE)
+build/test/damage: | build/commands/estoraje-restore
+build/test/races: | build/command-faults.so
 build/slowdisk: test/support/slowdisk.c
 	@CC='$(CC)' .ops/need.sh fuse3/fuse_opt.h:libfuse3-dev mkfs.ext4:e2fsprogs
 	mkdir -p build && $(COMPILE) -o $@ $< -lfuse3
@@ -165,7 +173,8 @@ OPS_TARGETS := $(patsubst test/ops/%.sh,test-%,$(wildcard test/ops/*.sh))
 
 # The benchmark and the quick start take longest, so they start first.
 test-ops: test-bench test-quickstart $(OPS_TARGETS) ## Try the README and the guide (or one suite: make test-backup)
-$(OPS_TARGETS): test-%: plain-server
+test-files test-locks test-restore test-faults test-versions: $(CHECKED_COMMANDS)
+$(OPS_TARGETS): test-%: plain-server $(COMMANDS) build/command-faults.so
 	@test/ops/$*.sh
 .PHONY: test-ops $(OPS_TARGETS)
 
@@ -182,9 +191,12 @@ FUZZ_SECONDS ?= 10
 FUZZ_CC = clang-22 $(ALWAYS) -g $(SANITIZE)
 
 # Older sanitizers crash under address space randomization.
-fuzz: fuzz-http fuzz-import fuzz-peer fuzz-log fuzz-journal fuzz-index fuzz-view fuzz-etcd ## Fuzz the parsers (FUZZ_SECONDS=...)
+fuzz: fuzz-http fuzz-import fuzz-peer fuzz-log fuzz-journal fuzz-index fuzz-view fuzz-etcd fuzz-list fuzz-export ## Fuzz the parsers (FUZZ_SECONDS=...)
+fuzz-list fuzz-export: fuzz-%: build/command-fuzzer
+	@$(FUZZ)
 fuzz-%: build/fuzzer
-	@mkdir -p build/$@ && TARGET=$* $$(setarch -R echo setarch -R 2>/dev/null) $< \
+	@$(FUZZ)
+FUZZ = mkdir -p build/$@ && TARGET=$* $$(setarch -R echo setarch -R 2>/dev/null) $< \
 	    -max_total_time=$(FUZZ_SECONDS) -timeout=30 -max_len=1024 -len_control=0 \
 	    -print_funcs=0 -artifact_prefix=build/$@- build/$@ 2>build/$@.txt \
 	    && echo "$*: $$(tail -n 1 build/$@.txt)" || { tail -n 80 build/$@.txt; false; }
@@ -203,4 +215,7 @@ build/fuzzer: test/fuzz/fuzz.c test/fuzz/fuzz.h $(PROGRAM) | platform
 	@$(FUZZ_CC) -I. --embed-dir=. -fsanitize=fuzzer-no-link -w -DIS_SERVER -include test/fuzz/fuzz.h \
 	    -fno-zero-initialized-in-bss -c -o $@-server.o $@-server.c
 	@$(FUZZ_CC) -c -o $@.o $< && $(FUZZ_CC) -fsanitize=fuzzer -o $@ $@.o $@-server.o
+build/command-fuzzer: test/fuzz/commands.c $(RESTORE) | platform
+	@CC=clang-22 .ops/need.sh clang-22 sanitizer/asan_interface.h:libclang-rt-22-dev
+	@$(ANNOUNCE) && $(FUZZ_CC) -fsanitize=fuzzer -o $@ $(filter-out %/restore.c,$(filter %.c,$^))
 .PHONY: fuzz

@@ -82,10 +82,8 @@ node=$!
 emptied=127.0.0.1:8101
 eventually curl -f $emptied/_ready
 
-# The scripts below take the time from this date. Each day is in January 2030.
-mkdir /run/clock
-printf '#!/bin/sh\necho "2030-01-$(cat /run/day)T043000Z"\n' >/run/clock/date
-chmod +x /run/clock/date
+# With these variables, a backup takes its day in January 2030 from /run/day.
+on_that_day="$disturbed DAY_FILE=/run/day"
 name_of() { printf '%s\n' "$shelf/estoraje-2030-01-$1T043000Z"; }
 
 # begin_with DAY:KEYS...: The directory $shelf has only such backups.
@@ -101,7 +99,8 @@ begin_with() {
 back_up_on() {
     echo "$1" >/run/day && shift
     [ $# != 0 ] || set -- -keep 2 "$shelf" $emptied
-    run env PATH="/run/clock:$PATH" .ops/estoraje-backup "$@"
+    # shellcheck disable=SC2086 # This is a list.
+    run env $on_that_day .ops/estoraje-backup "$@"
     cp /run/output /run/said
 }
 
@@ -114,7 +113,7 @@ shelf=$backups
 begin_with 01:200 02:200
 for day in $(seq 10 29); do
     echo "$day" >/run/day
-    on e "PATH=/run/clock:\$PATH; sed -i.$day 's/^NODES=.*/NODES=$emptied/' /etc/default/estoraje-backup
+    on e "export $on_that_day; sed -i.$day 's/^NODES=.*/NODES=$emptied/' /etc/default/estoraje-backup
         $(code 'restart estoraje-backup')"
 done
 on e 'cd /etc/default && mv estoraje-backup.10 estoraje-backup && rm estoraje-backup.*'
@@ -229,25 +228,26 @@ backup_fails '^no backup: 10.0.0.1:1: Failed' "estoraje-backup $out http://me:se
 backup_fails 'No such file' 'estoraje-backup /var/missing 10.0.0.1:8000'
 run mount --options-mode ignore -o remount,size=4k $out
 backup_fails 'No space left' "$back_up"
-
-# The head of BSD takes only a plain number of bytes.
-printf '#!/bin/sh\n[ "$2" -gt 0 ] && exec %s "$@"' "$(command -v head)" >/run/e/usr/local/bin/head
-chmod +x /run/e/usr/local/bin/head
-backup_fails 'No space left' "PATH=/usr/local/bin:\$PATH $back_up"
-rm /run/e/usr/local/bin/head
 run mount --options-mode ignore -o remount,size=64m $out
-for test in -f -d; do
-    printf '#!/bin/sh\n[ "$1" = -d ] && [ ! %s "$2" ] || ! echo cannot sync' $test >/run/e/usr/local/bin/sync
-    chmod +x /run/e/usr/local/bin/sync
-    backup_fails 'cannot sync' "PATH=/usr/local/bin:\$PATH $back_up"
-done
-rm /run/e/usr/local/bin/sync
+for kind in file directory; do backup_fails 'cannot sync' "$disturbed FAILING_SYNC=$kind $back_up"; done
+
+# shadow_curl SCRIPT: On the machine e, curl gets its configuration through sed.
+shadow_curl() {
+    printf '#!/bin/sh\nsed "%s" | %s "$@"\n%s' "$1" "$(command -v curl)" "${2-}" >/run/e/usr/local/bin/curl
+    chmod +x /run/e/usr/local/bin/curl
+}
+
+step "A backup with one damaged record is a failure, and pushes no older one out"
+shadow_curl '' "sed -i 's/ key7 / key8 /' $out/partial-*/export"
+backup_fails 'or is damaged' "PATH=/usr/local/bin:\$PATH estoraje-backup -keep 1 $out 10.0.0.1:8000"
+
+step "A frozen node and a signal end it too"
 kill -STOP $node
-on e "sed -i 's/speed-time = 70/speed-time = 1/' /usr/local/share/estoraje/lib/urls.sh"
-backup_fails 'too slow' "estoraje-backup $out '[::1]:8100'"
-on e 'make install'
+shadow_curl 's/speed-time = 70/speed-time = 1/'
+backup_fails 'too slow' "PATH=/usr/local/bin:\$PATH estoraje-backup $out '[::1]:8100'"
+rm /run/e/usr/local/bin/curl
 backup_fails 'signal' "estoraje-backup $out '[::1]:8100' &
-    until [ -e $out/*/result ]; do sleep 0.1; done; kill \$! && wait \$!"
+    until [ -e $out/partial-* ]; do sleep 0.1; done; kill \$! && wait \$!"
 kill -KILL $node
 
 step "A node that resets each connection after 4 MB costs no large value"

@@ -1,47 +1,18 @@
 #!/bin/sh
 # make test-files: Store, fetch, list and remove trees and files with estoraje-files.
 # shellcheck disable=SC2016 # Quoted commands are expanded where they run.
-NEEDS='haproxy openssl'
+NEEDS='haproxy openssl nginx'
 .ops/need.sh script:bsdutils || exit 1
 . test/support/commands.sh
-here=$PWD
-export here
 umask 022
 
 # The command reads the system's table, so we give it a known one.
-mkdir /run/etc && cp -r /etc/alternatives /etc/hosts /run/etc 2>/dev/null
+mkdir /run/etc && cp -r /etc/alternatives /etc/hosts /etc/passwd /etc/group /run/etc 2>/dev/null
 printf '# text/wrong html\ntext/html\t\thtml htm\ntext/css css\ntext/later css\nimage/png png\n' >/run/etc/mime.types
 run mount --bind /run/etc /etc
 
-put() { estoraje-files put "$1" "$node/$2"; }
-get() { estoraje-files get "$node/$1" "$2"; }
-remove() { estoraje-files rm "$node/$1"; }
 type_of() { curl -sI -o /dev/null -w '%{content_type}' "$node/$1"; }
-count_keys() { list_keys "$1" | wc -l; }
-
-# listed KEY: Print what ls does, without the times and the host.
-listed() { estoraje-files ls "$node/$1" | cut -f 2- | sed "s,http://$node/,," | xargs; }
-
-# fetches KEY PATH: get gives a copy of that tree or file.
-fetches() {
-    succeeds get "$1" fetched
-    if [ -d "$2" ]; then run is_same_tree "$2" fetched; else run cmp "$2" fetched; fi
-    rm -r fetched
-}
-
-# begin DESCRIPTION: Most steps begin with an empty store.
-begin() {
-    step "$1"
-    mend curl
-    stop_proxy
-    delete_keys
-    rm -rf ./*.part-*
-}
-
-head -c 16777217 /dev/urandom >large
-head -c 16777217 /dev/urandom >larger
-echo small >small
-mkdir -p one/sub two && echo 1 >one/a && echo 1 >one/sub/b && echo 2 >two/a
+create_samples
 
 step "The command line"
 run sh -c 'estoraje-files -help | grep Usage'
@@ -61,26 +32,23 @@ for key in _import _nodes/delete/a a//file-0123456789abcdef/0000; do
 done
 is_refused 1 'neither a file' put missing new
 is_refused 1 'neither a file' sh -c "echo | estoraje-files put /dev/stdin $node/new"
-is_refused 1 'no complete tree' get absent new
+is_refused 1 'nothing is stored at' get absent new
 is_refused 1 'not a key' get _metrics new
-wrap sleep 'exit 0'
-is_refused 1 'localhost:1.*onnect' estoraje-files put one http://me:secret@localhost:1/new
-is_refused 1 '\.\.\.@lb.*onnect' estoraje-files put one localhost:1/secret@lb/new
-is_refused 1 '//\[::1\]:1.*onnect' estoraje-files get 'http://me:secret@[::1]:1/half' new
-mend sleep
-wrap curl 'exit 127'
-fails 1 'curl is missing' estoraje-files ls $node
-mend curl
-
-step "The commands find their shared code from a checkout and through a link, or say that it is missing"
-mkdir /run/alone
-for name in files restore backup; do
-    ln -s /run/bin/estoraje-$name /run/alone/link-$name
-    run /run/alone/link-$name -help
-    run "$checkout/.ops/estoraje-$name" -help
-    mkdir -p /run/alone/bin && cp /run/bin/estoraje-$name /run/alone/bin
-    fails 1 'urls.sh is missing' /run/alone/bin/estoraje-$name -help
+for key in . a/. a/.. builds/./dist builds/%2E%2e/dist; do
+    is_refused 2 'cannot have \. or' put small $key
+    is_refused 2 'cannot have \. or' put one $key
 done
+export PAUSES=none
+is_refused 1 'localhost:1.*onnect' estoraje-files put one http://me:secret@localhost:1/new
+is_refused 1 'localhost:1/:.*onnect' estoraje-files put one localhost:1/secret@lb/new
+is_refused 1 '//\[::1\]:1.*onnect' estoraje-files get 'http://me:secret@[::1]:1/half' new
+unset PAUSES
+fails 1 'curl is missing' env PATH=/nowhere /run/bin/estoraje-files ls $node
+
+step "The commands need no program in PATH but curl"
+mkdir /run/alone && ln -s "$(command -v curl)" /run/alone
+succeeds env PATH=/run/alone /bin/sh -ec "/run/bin/estoraje-files put one $node/one; /run/bin/estoraje-backup /run $node
+    /run/bin/estoraje-restore -dry-run /run/estoraje-2* $node; /run/bin/estoraje-files rm $node/one"
 
 # ---- Trees.
 
@@ -102,6 +70,20 @@ run prints 'text/html; charset=utf-8' type_of page
 run sh -ec "$(recipe 'files rm localhost')"
 run prints 'page tars/app.tar' sh -c "curl -s '$node/?list' | xargs"
 rm -r dist copy app.tar
+
+step "Putting a tree again mends its types, but a machine without a table strips none"
+mkdir typed && echo 1 >typed/a.css && echo 2 >typed/b.png
+mv /etc/mime.types /run/mime.types
+succeeds put typed typed
+run prints 1 grep -c 'mime.types is missing' /run/said
+run prints application/octet-stream type_of typed/a.css
+mkdir /etc/apache2 && cp /run/mime.types /etc/apache2
+succeeds put typed typed
+rm -r /etc/apache2
+succeeds put typed typed
+run prints 'text/css; charset=utf-8' type_of typed/a.css
+run prints image/png type_of typed/b.png
+mv /run/mime.types /etc && rm -r typed
 
 begin "A tree with odd names, programs, links, empty directories and large files goes round"
 mkdir -p 'odd/a b/.hidden' odd/-dash odd/x..y odd/empty/within
@@ -127,10 +109,25 @@ for key in run a%20b/chain l%E9%0A./chain l%E9%0A./.hidden/nested/-f; do run pri
 run prints "$(find odd -type f -printf '%s\n' | awk '{ n += $1 } END { print n }') tree complete odd@1" listed ''
 run sh -c "estoraje-files ls $node 2>/run/reason | true; test ! -s /run/reason"
 
+step "get takes one file or folder of a tree, of any size, and with its executable bits"
+fetches odd@1/x..y/... odd/x..y/...
+fetches odd@1/empty odd/empty
+fetches odd@1/-dash/ odd/-dash
+succeeds get odd@1/run program
+succeeds get "odd@1/a%20b/large$(printf %0240d 0)%E9%0A" huge
+run sh -c 'test -x program && test -x huge && cmp program odd/run && cmp huge large'
+is_refused 1 'nothing is stored' get odd@1/absent new
+is_refused 1 'the link x..y/loop leads out of this folder' get odd@1/x..y new
+mkdir -p linking/bin linking/lib && ln -s ../lib/main linking/bin/start && ln -s start linking/bin/go
+cp program linking/lib/main && succeeds put linking linking && succeeds get linking/bin bin
+run sh -c 'test ! -L bin/start && test -x bin/start && cmp bin/start program && test -L bin/go'
+succeeds remove linking
+rm -r program huge linking bin
+
 step "Only the executable bit is kept, and the umask decides the rest"
 cp -r one modes && chmod 4700 modes/a && chmod 400 modes/sub/b && chmod 1700 modes/sub
 succeeds put modes modes
-(umask 007 && succeeds get modes/ 'copy of it/') || exit
+(umask 007 && succeeds get modes/ 'copy of it') || exit
 run prints '770 770 770 660' sh -c 'cd "copy of it" && stat -c %a . a sub sub/b | xargs'
 rm -r modes 'copy of it'
 
@@ -173,24 +170,25 @@ is_refused 1 'later version' get hostile new
 for name in ./../escaped /run/escaped .//run/escaped; do
     printf '%s  %s\0' "$sum" $name >/run/list
     run curl -f -T /run/list $node/old-hostile.sha256
-    is_refused 1 'has a name with' get old-hostile new
+    store old-hostile/escaped=1
+    is_refused 1 'is a folder' get old-hostile new
 done
 
 begin "2,500 files take few processes of curl, and a terminal shows how far they have come"
 mkdir many && (cd many && seq 2500 | xargs touch)
-wrap curl :
+wrap_curl :
 run sh -c "script -qec 'estoraje-files put many $node/many' /dev/null | grep 'storing file 2001'"
 succeeds get many many-copy
-run test "$(grep -c '^-q' /run/calls)" -le 20
+run test "$(grep -cx curl /run/calls)" -le 20
 run diff -r many many-copy
 rm -r many many-copy
 
 step "No curl is given more large files than a node serves at once"
 mkdir heavy && for name in 1 2 3 4 5; do truncate -s 15M heavy/$name; done
 succeeds put heavy heavy
-before '*tree/1*' 'grep -c ^url config >/run/count'
+before 'GET heavy/1' 'echo "$asked" | wc -l >/run/count'
 fetches heavy heavy
-run prints 4 cat /run/count
+run prints 2 cat /run/count
 rm -r heavy
 
 begin "A tree overwrites nothing, and nothing overwrites a tree"
@@ -216,96 +214,84 @@ is_refused 1 'is a folder' remove taken
 succeeds put one beside
 fetches beside one
 
-step "Putting the same tree again changes nothing, or mends it"
-before=$(snapshot)
-succeeds put one trees/1
-run prints "$before" snapshot
+step "Putting the same tree again gives it the new time, and mends it"
+before=$(estoraje-files ls $node/trees | cut -f 1)
+succeeds env CLOCK_SHIFT=100 estoraje-files put one $node/trees/1
+run test "$(estoraje-files ls $node/trees | cut -f 1)" != "$before"
+run prints 4 count_keys trees/
 cp -r one mended && cp large mended && succeeds put mended mended
 store mended/a=xy
 fails 1 'checksum of .*mended/a is wrong' get mended fetched
-delete_keys mended/sub/b && rm fetched.part-*/sub/b
-fails 1 'mended/sub/b is missing' get mended fetched
+fails 1 'checksum of .*mended/a is wrong' get mended/a fetched
+succeeds put mended mended
+delete_keys mended/sub/b
+fails 1 'unfinished.*mended/sub/b is missing' get mended fetched
 run test ! -e fetched
 run prints '16777221 tree unfinished mended' listed mended
 store "$(list_keys mended//sum | tail -n 1)=x"
 delete_keys mended//tree
 succeeds put mended mended
-touch "$(echo fetched.part-*)/stray"
-fails 1 'stray is not a part' get mended fetched
-rm fetched.part-*/stray && rm -r fetched.part-*/sub && ln -s "$here/two" "$(echo fetched.part-*)/sub"
 fetches mended mended
-run prints a ls two
 rm -r mended
 
-begin "Of two trees, the one whose claim comes later withdraws"
-before '*--upload-file?list*' "estoraje-files put \"\$here/two\" $node/race >&2"
-fails 1 'has another tree' put one race
-fetches race two
-run prints 3 count_keys race
-before '*upload-file*tree/a*' "! estoraje-files put \"\$here/two\" $node/race2 >/dev/null 2>/run/loser || exit 1"
-succeeds put one race2
-run grep 'another put is running' /run/loser
-fetches race2 one
-
-step "So it does if one lies inside the other, or if it is a large file"
-before '*--upload-file?list*' "estoraje-files put \"\$here/two\" $node/outer/sub >&2"
-fails 1 'outer/sub has a tree' put one outer
-before '*--upload-file?list*' "estoraje-files put \"\$here/one\" $node/outer2 >&2"
-fails 1 'inside the tree' put two outer2/new
-before '*--upload-file?claim*' "estoraje-files put \"\$here/one\" $node/outer3 >&2"
-fails 1 'a tree has come' put large outer3
-mend curl
-run prints '2 tree complete outer/sub 4 tree complete outer2 4 tree complete outer3' sh -c \
-    "estoraje-files ls $node | grep outer | cut -f 2- | sed 's,http://$node/,,' | xargs"
-
-step "Puts that really run at once leave one whole tree, or none, and those of the same tree all succeed"
-for round in 1 2 3; do
-    put one at-once/$round >/dev/null 2>&1 &
-    if put two at-once/$round >/dev/null 2>&1; then
-        wait $! && fail 'both puts have succeeded'
-        fetches at-once/$round two
-    elif wait $!; then
-        fetches at-once/$round one
-    else
-        run prints 0 count_keys at-once/$round
-    fi
-done
-put one same >/dev/null &
-run put one same
-run wait $!
-fetches same one
-
-begin "A put fails if an rm takes its claim, and can then be repeated"
-for moment in '*upload-file*tree/a*' '*@list*'; do
-    before "$moment" "estoraje-files rm $node/gone >&2"
-    fails 1 'claim of this put has gone' put one gone
-    succeeds put one gone
-    succeeds remove gone
-done
-before '*@list*' "estoraje-files rm $node/gone >&2"
-fails 1 'claim of this put has gone' put large gone
-succeeds remove gone
-run prints 0 count_keys ''
-
-step "A file that changes during a put is named, and another tree needs rm first"
-cp -r one changing
-before '*upload-file*tree/a*' 'echo more >>tree/sub/b'
-fails 1 './sub/b has changed' put changing changing
-is_refused 1 'no complete tree' get changing new
-run prints '4 tree unfinished changing' listed ''
-is_refused 1 'another put.*has failed.*rm' put changing changing
+begin "A file that changes during a put is named and not stored, and another tree takes the place"
+cp -r one changing && cp large changing/z
+before 'PUT changing//tree-' 'echo 2 >"$here/changing/sub/b"'
+fails 1 'sub/b has changed' put changing changing
+run prints '' list_keys changing/sub
+is_refused 1 'changing is unfinished' get changing new
+is_refused 1 'changing is unfinished' get changing/sub new
+run prints '16777221 tree unfinished changing' listed ''
 is_refused 1 'has a tree' put small changing
 is_refused 1 'inside the tree' put small changing/new
-succeeds remove changing
 succeeds put changing changing
-rm -r changing
+fetches changing changing
+
+step "That frees the files and the pieces of the cancelled tree, but no key that is not certainly its own"
+succeeds remove changing
+echo 3 >changing/c && echo 4 >changing/d
+before 'PUT changing/$' 'exit 1'
+fails 1 exited put changing changing
+expire_locks
+store changing/c=no changing/foreign=1
+mkdir other && echo 5 >other/c
+is_refused 1 'changing/c exists' put other changing
+succeeds put two changing
+fetches changing two
+run prints 'changing/ changing/a changing/c changing/foreign' sh -c "curl -s '$node/?list' | grep -v //tree- | xargs"
+run prints 1 count_keys changing//
+rm -r changing other
 
 step "rm spares the files of an inner tree that a lost claim names too"
 succeeds put two lost/sub
-printf 'estoraje tree 1 2 0\ndirectory sub\nfile sub/a 2 %s\nend\n' "$sum" >/run/list
-run curl -f -T /run/list "$node/lost//tree-0-0"
+printf 'estoraje tree 1 2 0\ndirectory sub\nfile sub/a 2 %s\nend\n' "$(sha256sum <two/a | cut -c 1-64)" >/run/list
+run curl -f -T /run/list "$node/lost//tree-$(printf %032d-%016d 0 0)"
 succeeds remove lost
+run prints '' list_keys lost//
 fetches lost/sub two
+
+begin "No command deletes a key because its name looks like one of ours"
+sha256sum -z small >/run/sidecar && sha256sum -z ./small >/run/dotted
+store "results/$sum/20270110=1" "app/checksum=$sum 0000" logs//file-1=1 logs//tree-0=1 logs//lock-=1
+run curl -f -T /run/sidecar $node/lib.tar.sha256 -T /run/dotted $node/lib.tgz.sha256
+foreign=$(list_keys | xargs)
+for key in results app logs; do is_refused 1 'is a folder' remove $key; done
+for key in results app logs lib.tar lib.tgz; do
+    for file in small large small large; do succeeds put $file $key; done
+    succeeds remove $key
+done
+has_only "$foreign"
+run prints '' listed ''
+
+step "Nor the sums that a user has stored beside a tree, or inside it"
+cp -r one summed && (cd one && sha256sum -z ./a) >/run/sums && (cd one/sub && sha256sum -z ./b) >summed/sub.sha256
+succeeds put summed summed
+run curl -f -T /run/sums $node/summed.sha256
+succeeds put summed summed
+run prints '74 tree complete summed' listed ''
+succeeds remove summed
+has_only "$foreign summed.sha256"
+rm -r summed
 
 # ---- Files.
 
@@ -317,96 +303,105 @@ head -c 16M large >largest && succeeds put largest tars/
 run prints 'small tars/a%20b.tar tars/largest' sh -c "curl -s '$node/?list' | xargs"
 fetches tars/largest largest
 succeeds remove tars/largest
-is_refused 1 'no complete tree' get tars/largest new
+is_refused 1 'nothing is stored' get tars/largest new
+is_refused 1 'tars is a folder' get tars new
 succeeds remove tars/largest
 long=$(printf %01024d 0)
 store slash=1 slash/=small "$long=small" a/../b=small
 printf small >expected
 for key in slash/ "$long" a/../b; do fetches "$key" expected; done
 for path in small one; do is_refused 1 'exists already' get small $path; done
-is_refused 1 'No such file' get small no/such
+succeeds remove "$long"
+run prints '' list_keys "$long"
 
-begin "get and curl give the newest file or an error, whatever its size"
+step "A PATH with a final slash is a folder, and missing parents appear only with the result"
+succeeds get small new/deep/
+succeeds get small new/deeper/name
+succeeds get tars/a%20b.tar new/
+run sh -c 'cmp small new/deep/small && cmp small new/deeper/name && cmp small "new/a b.tar"'
+rm -r new
+is_refused 1 'nothing is stored' get absent new/deep/name
+is_refused 1 'Not a directory' get small large/name
+is_refused 2 'name of a file' get a/.. new/
+
+step "get replaces no file that has appeared meanwhile, with or without hard links"
+succeeds put one one
+for key in small one; do
+    for no_links in 0 1; do
+        before "GET $key" 'echo mine >"$here/new"'
+        fails 1 'new has appeared meanwhile' env NO_LINKS=$no_links estoraje-files get $node/$key new
+        run prints mine cat new
+        rm new
+    done
+done
+NO_LINKS=1 fetches small small
+
+step "A key that keeps changing gives one of its values"
+(while [ ! -e /run/enough ]; do curl -s -d aaaa $node/latest -: -s -d bb $node/latest; done) &
+eventually curl -f $node/latest
+for _ in $(seq 20); do
+    run get latest value
+    run grep -xE 'aaaa|bb' value
+    rm value
+done
+touch /run/enough && wait $!
+
+begin "get and curl give the newest file, whatever its size"
 succeeds put small image
 succeeds put large image
 run prints '' curl -s $node/image
 fetches image large
-store image=newer
-is_refused 1 'several things' get image new
+run curl -f -T small $node/image
+fetches image small
+run prints '6 file complete image' listed ''
 succeeds put small image
-run prints image list_keys
+has_only image
 fetches image small
 
-step "Of a small and a large put at once, neither deletes what the other has stored"
-before '*@list*' "\$real -s -d newer $node/image"
-fails 1 'another writer' put large image
-run prints newer curl -s $node/image
-succeeds remove image
-run prints '' list_keys
-
-begin "A new version frees all but the one before, and spares the pieces of a put that may be running"
+begin "A new version frees all but the one before, and the pieces of puts that were cancelled"
+list_versions() { list_keys image//file- | cut -d / -f 1-3 | uniq; }
 succeeds put large image
-first=$(list_keys image//)
-before '*@list*' 'exit 1'
+first=$(list_versions)
+before 'PUT image/$' 'exit 1'
 fails 1 'exited with 1' put larger image
-running=$(list_keys image// | grep -vFx "$first" | head -n 1)
 run prints '16777217 file replacing image' listed ''
+expire_locks
+run prints '16777217 file complete image' listed ''
 fetches image large
+head -c 20M /dev/zero >zeros
+for _ in once again; do
+    succeeds put zeros image
+    run prints 5 count_keys image
+    fetches "$first" large
+done
 succeeds put larger image
-run prints 2 sh -c "curl -s '$node/?list' | grep -cFx '$first'"
-succeeds put large image
-run prints 0 sh -c "curl -s '$node/?list' | grep -cFx '$first'"
-run prints 3 sh -c "curl -s '$node/?list' | grep -c '/0001$'"
-run prints 3 count_keys "$running"
-fetches image large
-
-step "A put that others overtake keeps its pieces, and one whose file changes stores no version"
-before '*/0001*' "for n in 1 2; do estoraje-files put \"\$here/large\" $node/image >&2; done"
-succeeds put larger image
-fetches image larger
-before '*/0000*' 'touch "$here/large"'
-fails 1 'large has changed' put large image
+run prints 5 count_keys image
+is_refused 1 'does not have that version' get "$first" new
 fetches image larger
 
-step "get resumes after the last whole piece, and notices a damaged or missing one"
-before '*/0001*' 'until [ -s "$here"/fetched.part-* ] && [ ! -e piece-0 ]; do sleep 0.1; done; exit 1'
-fails 1 'exited with 1' get image fetched
-echo torn >>"$(echo fetched.part-*)"
-wrap curl :
+step "A file that changes during its put stores no version"
+before 'PUT image//lock' 'printf x | dd of="$here/zeros" bs=1 seek=17M conv=notrunc status=none'
+fails 1 'zeros has changed' put zeros image
+before 'PUT image//lock' 'echo >>"$here/zeros"'
+fails 1 'zeros has changed' put zeros image
 fetches image larger
-run sh -c '! grep /0000 /run/calls'
+
+step "get begins again if a put frees the pieces that it is about to fetch"
+before 'GET image//file' "for file in zeros large; do estoraje-files put \"\$here/\$file\" $node/image >&2; done"
+fetches image large
+
+step "get notices a damaged or missing piece, and names the previous version"
 piece=image/$(curl -s $node/image/ | awk '$1 == "file" { print $5 }')/0001
 store "$piece=damage"
 is_refused 1 'checksum .* is wrong' get image new
 delete_keys "$piece"
-fails 1 '0001 is missing' get image new
+is_refused 1 '0001 is missing' get image new
+fetches "$(sed 's,.*previous version. http://[^/]*/,,' /run/reason)" zeros
 run prints '16777217 file unfinished image' listed image
 store image/foreign=1
 succeeds remove image
-run prints image/foreign list_keys
-
-# The two versions have the same length, so that only their tags tell them apart.
-begin "A plain key resumes where it was interrupted, and never joins two versions"
-head -c 16M larger >second
-interrupt_download() {
-    run curl -f -T largest $node/plain
-    (ulimit -f 8192 && get plain fetched) 2>/dev/null
-    run prints 4194304 stat -c %s fetched.part-*
-}
-interrupt_download
-printf mark | dd of="$(echo fetched.part-*)" conv=notrunc 2>/dev/null
-{ printf mark && tail -c +5 largest; } >expected
-fetches plain expected
-interrupt_download
-before '*If-Match*' "\$real -s -T \"\$here/second\" $node/plain"
-fails 1 'has changed' get plain fetched
-fetches plain second
-
-step "Two gets never write to one part"
-before '*If-Match*' "! estoraje-files get $node/plain \"\$here/fetched\" 2>/run/loser || exit 1"
-fetches plain second
-run grep 'another get' /run/loser
-rm largest second expected
+has_only image/foreign
+rm largest expected zeros
 
 # ---- The layouts of 6.1 and 6.2.
 
@@ -425,24 +420,28 @@ run sh -c "estoraje-files ls $node/old/tree | grep '^$(date -u +%Y)-..-..T..:..:
 is_refused 1 'has another tree' put old old/tree
 is_refused 1 'has a tree' put small old/tree
 is_refused 1 'old/large has a file already' put one old
-is_refused 1 'has a file already' put one old/large
+is_refused 1 'has a file or a key already' put one old/large
 for key in old/tree/a old/tree/sub/large old/tree.sha256; do
     is_refused 1 'inside the tree' put small $key
     is_refused 1 'inside the tree' remove $key
 done
 
-step "Replacing an old file deletes its checksum, and get fails where two layouts exist"
-store old/small=newer
-is_refused 1 'several things' get old/small new
+step "Replacing an old file deletes what its checksum names, and an old layout comes last"
+printf newer >expected && store old/small=newer
+fetches old/small expected
 succeeds put small old/small
 run prints old/small list_keys old/small
 succeeds put larger old/large
 run prints '' list_keys old/large/checksum
-fetches old/large larger
 put_old_file large old/large
-is_refused 1 'several things' get old/large new
+fetches old/large larger
+fetches old/tree/sub old/sub
+fetches old/tree/sub/large large
 
-step "rm removes the old layouts, with all their pieces"
+step "rm removes the old layouts, with the pieces that they name"
+older=old/large/$(sha256sum <larger | cut -c 1-64)
+run prints 2 count_keys "$older"
+delete_keys "$older"
 store old/tree/foreign=1 old/large/foreign=1
 delete_keys old/tree/a
 run prints '16777219 tree unfinished old/tree' listed old/tree
@@ -459,26 +458,54 @@ start_proxy 'http-request return status 503 if { var(proc.count),mod(19) eq 2 }
     http-response return status 502 if { var(proc.count),mod(19) eq 16 }'
 succeeds estoraje-files put old $proxy/tree
 succeeds estoraje-files get $proxy/tree copy
+run prints 1 grep -c '^trying again' /run/said
 run is_same_tree old copy
+expire_locks
 succeeds estoraje-files rm $proxy/tree
+expire_locks
 run prints '' list_keys
 rm -r old copy
 
 step "But not for ever, and a refusal is not"
 start_proxy 'http-request return status 503 content-type text/plain string "busy" if { path_beg /busy }
     http-request return status 507 content-type text/plain string "full" if { method PUT }'
-is_refused 1 'busy/: 503 busy' estoraje-files get $proxy/busy new
-: >/run/calls
+is_refused 1 'busy: 503 busy' estoraje-files get $proxy/busy new
+wrap_curl :
 is_refused 1 '507 full' estoraje-files put small $proxy/new
-run test ! -s /run/calls
+run prints 1 grep -c PUT /run/calls
+is_refused 1 '507 full' estoraje-files put one $proxy/new
 
-step "The write of a list is repeated only if no other has arrived"
-before '*@list*' '$real "$@" >/dev/null; printf "504 "; exit 0'
-succeeds put large image
-run prints 1 grep -c @list /run/calls
-before '*@list*' "\$real \"\$@\" >/dev/null; estoraje-files put \"\$here/larger\" $node/image >&2; printf '504 '; exit 0"
-fails 1 'another writer' put large image
-fetches image larger
+begin "A proxy that merges slashes is named before anything is written, and passes plain keys"
+cat >/run/nginx.conf <<END
+pid /run/nginx.pid; daemon off; master_process off; events {}
+http { access_log off; client_max_body_size 0; client_body_temp_path /run; proxy_temp_path /run;
+    fastcgi_temp_path /run; uwsgi_temp_path /run; scgi_temp_path /run; proxy_http_version 1.1;
+    server { listen 8003; location / { proxy_pass http://127.0.0.1:8000/; } location = /_health { return 403; } }
+    server { listen 8004; location / { proxy_pass http://127.0.0.1:8000; } location = /_health { return 403; } } }
+END
+nginx -e /run/nginx.log -g 'user root root;' -c /run/nginx.conf &
+nginx=$!
+eventually curl -f localhost:8004/_ready
+for path in one large; do
+    is_refused 1 'merges the slashes' estoraje-files put $path localhost:8003/new
+    succeeds estoraje-files put $path localhost:8004/$path
+    is_refused 1 'merges the slashes' estoraje-files rm localhost:8003/$path
+done
+is_refused 1 'merges the slashes' estoraje-files get localhost:8003/large new
+is_refused 1 'merges the slashes' estoraje-files put small localhost:8003/large
+for port in 8003 8004; do
+    succeeds sh -ec "estoraje-files put small localhost:$port/plain; estoraje-files get localhost:$port/plain new
+        cmp small new; rm new; estoraje-files rm localhost:$port/plain"
+done
+succeeds sh -ec 'estoraje-files rm localhost:8004/one; estoraje-files rm localhost:8004/large'
+has_only ''
+kill $nginx && wait $nginx
+
+step "get needs no right to read above its URL"
+succeeds put one allowed/one
+start_proxy 'http-request deny unless { path_beg /allowed/one }'
+succeeds estoraje-files get $proxy/allowed/one new
+rm -r new
 
 begin ".netrc is used only with HTTPS, which is advised only where it helps"
 echo 'machine localhost login me password secret' >/run/.netrc
@@ -531,7 +558,7 @@ age() {
 step "It keeps the last builds, the recent ones and the latest, and an unfinished one does not count"
 prune=$(recipe 'days ago')
 age 1+1 30 && age 8 20 && age 9 13
-before '*@list*' 'exit 1'
+before 'PUT builds/app/11/$' 'exit 1'
 fails 1 exited put dist builds/app/11
 run sh -c "$prune"
 run prints '1%2B1 8 9 10 11' list_builds
@@ -541,24 +568,45 @@ run env keep=1 days=0 sh -c "$prune"
 run prints '1%2B1 10 11' list_builds
 
 step "It removes no file, and nothing at all if latest names no build"
-sum=$(printf %064d 0)
-store "builds/app/latest/$sum/0000=older" "builds/app/broken/$sum/0000=piece"
-run prints '4 file replacing builds/app/latest' listed builds/app/latest
+expire_locks
+succeeds put large builds/app/image
 run env keep=0 days=0 sh -c "$prune"
-run prints '1%2B1 latest broken' list_builds
+run prints '1%2B1 image' list_builds
 publish 12
 store builds/app/latest=99
 run sh -c '! keep=0 days=0 sh -c "$0"' "$prune"
-run prints '1%2B1 broken 12 latest' list_builds
+run prints '1%2B1 image 12' list_builds
 
-begin "A damaged list neither stops ls nor rm, and one of a later version is named"
+begin "A damaged list neither stops ls nor rm, and one of a later version hides no other"
+succeeds put two lists/good
 store "lists/huge/=estoraje tree 1 2 1.0
 file f 99999999999999999999 $sum /sum-0
-end"
-run prints '2 tree unfinished lists/huge' listed lists
-run remove lists/huge
-store 'lists/later/=estoraje tree 2 2 1.0'
+end" "lists/late/=estoraje file 1 2 99999999999999999999" 'lists/cut/=estoraje tree 1'
+run prints '2 tree unfinished lists/huge 2 tree complete lists/good' sh -c \
+    "estoraje-files ls $node 2>/dev/null | cut -f 2- | sed 's,http://$node/,,' | head -n 2 | xargs"
+for key in huge late cut; do
+    is_refused 1 'the list of' get lists/$key new
+    succeeds remove lists/$key
+done
+store 'lists/later/=estoraje tree 2 2 1.0' 'lists/other/=estoraje tree 1x and more'
 fails 1 'lists/later/ is from a later version' estoraje-files ls $node/lists
+run prints 1 grep -c lists/good /run/said
+for path in small large one; do is_refused 1 'later version' put $path lists/later; done
+is_refused 1 'later version' remove lists/later
+is_refused 1 'is a folder' remove lists/other
+
+step "ls downloads no foreign value whole, and needs few processes for many trees"
+delete_keys
+sha256sum ./large ./larger ./small | cat - large | head -c 1M >/run/foreign
+run curl -f --data-binary @/run/foreign "$node/{page/,page.sha256,page/checksum}"
+succeeds put two many/0
+curl -s $node/many/0/ >/run/list
+run curl -f --data-binary @/run/list "$node/many/[1-150]/" -: -f --data-binary @two/a "$node/many/[1-150]/a"
+wrap_curl 'printf "%s\n" "$config" | awk "/^globoff/ { range = 0 } /Range/ { range = 1 } /^url.*0\/page/ && !range" >>/run/whole'
+succeeds estoraje-files ls $node
+run prints 151 grep -c complete /run/said
+run prints '' cat /run/whole
+run test "$(grep -cx curl /run/calls)" -le 10
 
 begin "The recipe for settings fetches only what has changed, and keeps its copy after a failure"
 poll=$(recipe etag-compare)

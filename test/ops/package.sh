@@ -21,10 +21,11 @@ run sh -c '$CC -o /run/empty /run/empty.c'
 run has_rpath /run/empty
 
 step "The server has no RPATH of the compiler's, but one that the user asks for"
-run make -B install DESTDIR=/run/asked LDFLAGS=-Wl,-rpath,/run/asked
+run make -B install COMMANDS=.ops/estoraje-backup DESTDIR=/run/asked LDFLAGS=-Wl,-rpath,/run/asked
 run has_rpath /run/asked/usr/local/bin/estoraje
 run make -B install DESTDIR=/run/installed
 run has_no_rpath /run/installed/usr/local/bin/estoraje
+has_rpath /run/installed/usr/local/bin/estoraje-files && fail 'a command has the RPATH'
 
 step "The archive has the files of make install, which belong to root, and no directory"
 run sh -c 'umask 077 && make package'
@@ -32,10 +33,12 @@ archive=$(realpath build/estoraje-6.*-linux-*.tar.gz)
 export archive
 mkdir /run/unpacked && run tar -xf "$archive" -C /run/unpacked
 run prints "$(list_files /run/installed)" list_files /run/unpacked
-run diff -r -x estoraje /run/installed/usr/local/bin /run/unpacked/usr/local/bin
 run diff -r /run/installed/usr/local/share /run/unpacked/usr/local/share
 run has_no_rpath /run/unpacked/usr/local/bin/estoraje
 run sh -c '! tar --numeric-owner -tvf "$archive" | grep -v "^-r.* 0/0 "'
+
+step "Its commands need no C library"
+for name in backup files restore; do run unshare --root /run/unpacked /usr/local/bin/estoraje-$name -help; done
 
 step "A build that Debian 12 could not run gives no archive"
 cp "$archive" /run/archive && rm "$archive" && archive=/run/archive
@@ -47,7 +50,7 @@ run sh -c "$(recipe strip-components)"
 for name in backup files restore; do run ~/.local/bin/estoraje-$name -help; done
 
 # The block runs on a /usr/local of its own, of which we can take the space away.
-mkdir /run/local && run mount -t tmpfs -o size=8m none /run/local
+mkdir /run/local && run mount -t tmpfs -o size=12m none /run/local
 enter() { unshare -m sh -c 'mount --bind /run/local /usr/local && eval "$0"' "$1"; }
 install=$(code "'s/\$/.new/'")
 sum_files() { find /run/local -type f ! -name '*.new' ! -name filler -exec cksum {} + | sort; }

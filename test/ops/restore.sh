@@ -39,14 +39,24 @@ is_refused 2 'not empty' estoraje-restore -exact -prefix '' /run/backup $node
 is_refused 2 'needs a prefix' estoraje-restore -prefix -exact /run/backup $node
 is_refused 2 'only once' estoraje-restore -prefix a -prefix=b /run/backup $node
 is_refused 2 'only one of' estoraje-restore -exact -missing -prefix a /run/backup $node
+is_refused 2 'only once' estoraje-restore -prefix a -key b /run/backup $node
+is_refused 2 'not empty' estoraje-restore -key= /run/backup $node
+is_refused 2 'needs a -prefix' estoraje-restore -exact -key a /run/backup $node
 is_refused 2 'intact file' estoraje-restore -exact -damaged -prefix a /run/backup $node
 
 step "A dry run changes nothing"
 deploy
 before=$(snapshot)
 restores '1 keys, overwrite 1 and delete 1' -dry-run -exact -prefix app/ /run/backup $node
-run grep 'would delete app/c$' /run/said
+run prints 'add app/a change app/b delete app/c' sh -c "sed -n 's/^It would //p' /run/said | xargs"
 run prints "$before" snapshot
+
+step "It names every key that would change, and none that has its value already"
+store app/a=1
+run curl -f -d 2 "$node/app/new[1-20]"
+restores '0 keys, overwrite 2 and delete 21' -dry-run -exact -prefix app/ /run/backup $node
+run prints 22 grep -c '^It would' /run/said
+run sh -c '! grep app/a /run/said'
 
 # try CHANGES KEYS OPTION...: After the deployment, restore so, and undo that.
 try() {
@@ -66,6 +76,18 @@ try '1 keys, overwrite 1 and delete 0' 'app/a=1 app/b=1 app/c=2 later=2 other=2'
 try '1 keys, overwrite 0 and delete 0' 'app/a=1 app/b=2 app/c=2 later=2 other=2' --missing
 try '1 keys, overwrite 1 and delete 1' 'app/a=1 app/b=1 later=2 other=2' --prefix=app/ -exact
 run prints '' find . -mindepth 1 -perm /077
+
+step "-key restores exactly one key"
+set_keys cfg/api=1 cfg/api-gateway=1
+back_up
+store cfg/api=2 cfg/api-gateway=2 cfg/api2=2
+restores '0 keys, overwrite 1 and delete 0' -key cfg/api /run/backup $node
+has_keys cfg/api=1 cfg/api-gateway=2 cfg/api2=2
+run sh -c "$undo"
+has_keys cfg/api=2 cfg/api-gateway=2 cfg/api2=2
+is_refused 1 'has no key cfg/ap;' estoraje-restore -key cfg/ap /run/backup $node
+set_keys app/a=1 app/b=1 other=1
+back_up
 
 step "An undo works if the export is empty, and leaves the keys that the restore has not changed"
 set_keys
@@ -119,30 +141,57 @@ has_keys 'app/a=one app/b=2 app/c=2 later=2 other=three'
 
 step "Nothing is written unless the present keys are safe"
 deploy
-before '*:8000/_export*' '$real "$@" && truncate -s -1 /run/it*/partial-*/export; exit'
+before 'GET _export' 'send && sed -i s/^2$/3/ /run/it*/partial-*/export; exit'
 is_refused 1 'cannot verify' estoraje-restore /run/backup $node
-mend curl
-wrap sync '[ "$1" != -d ] || { echo cannot sync >&2; exit 1; }'
-is_refused 1 'cannot sync' estoraje-restore /run/backup $node
-mend sync
+mend_curl
+for kind in file directory; do
+    is_refused 1 'cannot sync' env FAILING_SYNC=$kind estoraje-restore /run/backup $node
+done
+
+step "A backup that changes after its check is not imported"
+cp /run/backup /run/changing
+before 'GET _export' 'sed s/^two$/tw0/ /run/backup >/run/changing'
+fails 1 'changing has changed meanwhile' estoraje-restore /run/changing $node
+mend_curl
+has_keys "$DEPLOYED"
+
+step "An import that has skipped keys is no success"
+start_proxy 'http-request return status 200 content-type text/plain hdr Date "%[date,http_date]" string "imported 2 keys" if METH_PUT'
+fails 1 'unfinished.*has skipped' estoraje-restore /run/backup $proxy
+stop_proxy
+
+step "Only the store's clock decides which keys are alive"
+set_keys
+run curl -f -H 'TTL: 1000' -d 1 "$node/ttl/{a,b}"
+back_up
+run curl -f -H 'TTL: 1000' -d 2 "$node/ttl/{b,c}" -: -f -X DELETE $node/ttl/a
+for shift in 9000 -9000; do
+    CLOCK_SHIFT=$shift restores '1 keys, overwrite 1 and delete 1' -exact -prefix ttl/ /run/backup $node
+    has_keys ttl/a=1 ttl/b=1
+    CLOCK_SHIFT=$shift run sh -c "$undo"
+    has_keys ttl/b=2 ttl/c=2
+done
+set_keys app/a=one app/b=two other=three
+back_up
 
 step "A key that is not in the export is not deleted"
-before '*:8000/_export*' '$real "$@" && $real -s -d 3 localhost:8000/app/d; exit'
+deploy
+before 'GET _export' 'send && $real -s -d 3 localhost:8000/app/d; exit'
 restores '1 keys, overwrite 1 and delete 1' -exact -prefix app/ /run/backup $node
 has_keys 'app/a=one app/b=two app/d=3 later=2 other=2'
 
 step "A restore that fails halfway says so, and can be undone, although curl has exited with 0"
 deploy
-wrap curl 'case $sent in *DELETE*) exit 0 ;; esac'
+wrap_curl '! asks DELETE || exit 0'
 fails 1 '^the restore is unfinished' estoraje-restore -exact -prefix app/ /run/backup $node
-mend curl
+mend_curl
 run sh -c "$(sed -n 's/^  //p' /run/said)"
 has_keys "$DEPLOYED"
 
 step "The deletes do not wait for the import, which may need their room"
-before '*:8000/_import*' 'exit 1'
+before 'PUT _import' 'exit 1'
 fails 1 unfinished estoraje-restore -exact -prefix app/ /run/backup $node
-mend curl
+mend_curl
 has_keys 'app/b=2 later=2 other=2'
 
 step "Requests that get 503 or 504 are repeated"
@@ -159,9 +208,9 @@ deletes_expired() {
     run curl -f -H "TTL: $1" -d good "$node/{app/brief,clock}"
     back_up
     store app/brief=bad app/kept=bad
-    before '*:8000/_import*' "while \$real -sfo /dev/null $node/clock; do sleep 0.2; done"
+    before 'PUT _import' "while \$real -sfo /dev/null $node/clock; do sleep 0.2; done"
     succeeds estoraje-restore -exact -prefix app/ /run/backup $node
-    mend curl
+    mend_curl
     has_keys app/kept=good
     grep -q 'overwrite 2' /run/said
 }
@@ -169,7 +218,7 @@ deletes_expired() {
 # On a busy machine, the key may expire before the plan.
 deletes_expired 2 || deletes_expired 20 || fail 'the key has always expired too early'
 
-step "-missing takes exactly its records, whatever the values have, and deletes no key of a scratch node"
+step "-missing takes exactly its records, whatever the values have"
 set_keys "a!'=1" c=1 d=1
 back_up
 head -c 100000 /dev/urandom | cat /run/backup - >/run/nested
@@ -177,47 +226,91 @@ run curl -fZ -T /run/nested "$node/{b,e}" -: -f -d 1 "$node/key[1-4200]"
 back_up
 run curl -fZ -X DELETE "$node/{a!',b}" "$node/key[1-4200:2]"
 store c=2 e=2
-wrap curl :
+wrap_curl :
 restores '2102 keys, overwrite 0 and delete 0' -missing /run/backup $node
 run sh -c '! grep DELETE /run/calls'
-mend curl
+mend_curl
 run sh -c "curl -s $node/b | cmp - /run/nested"
 run prints 122 curl -s "$node/{a!',c,e}"
 run prints 4200 sh -c "curl -s '$node/key[1-4200]' | wc -c"
 run curl -fZ -X DELETE "$node/key[1-4200]"
 
-step "Only this user can reach the scratch nodes, which work in a TMPDIR with a long name"
-TMPDIR=$TMPDIR/$(printf %0200d 0) && mkdir "$TMPDIR"
-before '*localhost/_import*' 'stat -c %a . >/run/seen; grep -c " 0A " /proc/net/tcp >>/run/seen'
-succeeds estoraje-restore -dry-run /run/backup $node
-run prints '700 1' xargs </run/seen
-mend curl
-rmdir "$TMPDIR" && TMPDIR=${TMPDIR%/*}
-
-step "A tree comes back with its list, and one that the backup has caught halfway is named"
+step "A large restore goes in parts, and needs little room in TMPDIR"
+create_samples
+head -c 16M large >largest
 set_keys
-mkdir -p tree/sub && echo 1 >tree/a && echo 2 >tree/sub/b
-for key in whole half; do run estoraje-files put tree $node/$key; done
+run curl -f -T largest "$node/large[1-7]"
+back_up
+set_keys
+run mount -t tmpfs -o size=50m none "$TMPDIR"
+restores '7 keys, overwrite 0 and delete 0' /run/backup $node
+run umount "$TMPDIR"
+run sh -c "curl -s $node/large7 | cmp - largest"
+
+step "Only this user can reach what a dry run has exported"
+before 'GET _export' 'stat -c %a "$TMPDIR"/* >/run/seen'
+succeeds estoraje-restore -dry-run -prefix large1 /run/backup $node
+run prints 700 cat /run/seen
+mend_curl
+
+step "A tree comes back with its list, and ls names one that the backup has caught halfway"
+set_keys
+for key in whole half; do run put one $key; done
+put_old_tree one old
 delete_keys half/sub/b
 back_up
 set_keys
+for key in whole whole/; do is_refused 1 'use -prefix whole/$' estoraje-restore -key $key /run/backup $node; done
 restores '4 keys, overwrite 0 and delete 0' -exact -prefix whole/ /run/backup $node
-run sh -c '! grep unfinished /run/said'
-run estoraje-files get $node/whole copy
-for prefix in h half/ half/a; do
-    succeeds estoraje-restore -prefix $prefix /run/backup $node
-    run prints 1 grep -c "^The tree http://$node/half is unfinished" /run/said
-done
-run estoraje-files put tree $node/half
-run estoraje-files get $node/half mended
+fetches whole one
+succeeds estoraje-restore -prefix half/ /run/backup $node
+run prints '4 tree unfinished half' listed half
+run put one half
+fetches half one
+succeeds estoraje-restore -prefix old/ /run/backup $node
+succeeds estoraje-restore -key old.sha256 /run/backup $node
+fetches old one
 
-step "If the prefix leaves out the list of an old tree, the command for that list is printed"
-set_keys
-put_old_tree tree old
+step "A file that has crossed 16 MiB since its backup comes back, unless only missing keys should"
+# crosses FIRST SECOND: The backup has the first, and the store has the second.
+crosses() { set_keys && run put "$1" image && back_up && run put "$2" image; }
+for pair in 'large small' 'small large'; do
+    old=${pair% *} new=${pair#* }
+    crosses "$old" "$new"
+    succeeds estoraje-restore -missing /run/backup $node
+    fetches image "$new"
+    for options in '' '-exact -prefix image'; do
+        crosses "$old" "$new"
+        # shellcheck disable=SC2086 # This is a list.
+        restores '.*' $options /run/backup $node
+        fetches image "$old"
+        run sh -c "$undo"
+        fetches image "$new"
+    done
+done
+
+step "The plain key stays if the import fails, if it is not saved, or if the backup may lack pieces"
+crosses large small
+before 'PUT _import' 'exit 1'
+fails 1 unfinished estoraje-restore -exact -prefix image /run/backup $node
+mend_curl
+succeeds estoraje-restore -damaged /run/backup $node
+succeeds estoraje-restore -prefix image/ /run/backup $node
+run grep 'plain key .* hides that file' /run/said
+fetches image small
+delete_keys image && run put large image && delete_keys "$(list_keys image// | tail -n 1)"
+back_up
+run put small image
+succeeds estoraje-restore /run/backup $node
+fetches image small
+
+step "A backup with the new list and only the old pieces has the previous version"
+set_keys && run put large image && run put larger image
+delete_keys "image/$(curl -s $node/image/ | awk '$1 == "file" { print $5 }')/0000"
 back_up
 set_keys
-restores '2 keys, overwrite 0 and delete 0' -exact -prefix old/ /run/backup $node
-run sh -c "$(sed -n 's/^  \(.* -prefix old.sha256 \)/\1/p' /run/said)"
-run estoraje-files get $node/old old-copy
+succeeds estoraje-restore /run/backup $node
+is_refused 1 'previous version' get image new
+fetches "$(sed 's,.*previous version. http://[^/]*/,,' /run/reason)" large
 
 step "All steps have passed"

@@ -15,7 +15,9 @@ if [ "$1" = check-portable ]; then
         arm-linux-gnueabihf s390x-linux-gnu; do
         echo "Compiling for $system."
         zig cc -target $system $FLAGS -Werror -c -o build/checked estoraje.c
-        zig cc -target $system $FLAGS -Werror -c -o build/checked ring.c
+        for file in ring.c .ops/client/*.c; do
+            zig cc -target $system $FLAGS -Werror -O0 -c -o build/checked "$file"
+        done
     done
 
     # With the wrong feature macros, macOS hides F_FULLFSYNC, and the server would
@@ -53,6 +55,7 @@ fi
     grep -vx '#define _DEFAULT_SOURCE' estoraje.c; } |
     gcc $FLAGS -D_XOPEN_SOURCE=700 -DMAP_ANONYMOUS=0 -I. --embed-dir=. -Werror -fsyntax-only -xc -
 gcc $FLAGS -D_XOPEN_SOURCE=700 -Werror -fsyntax-only ring.c
+musl-gcc $FLAGS -Werror -fsyntax-only .ops/client/*.c
 
 # The manual page must have the same flags as -help, in the same order.
 mandoc -T lint -W warning .ops/*.1
@@ -81,12 +84,12 @@ fails_assertion KEY_MAX 2048 FIRST_LINE_MAX
 fails_assertion TYPE_MAX 1023 FIRST_LINE_MAX
 
 # A student's files are not ours to check.
-sources=$(find ./*.[ch] test bench -name '*.[ch]' | grep -v ^test/lab/mine/)
+sources=$(find ./*.[ch] .ops test bench -name '*.[ch]' | grep -v ^test/lab/mine/)
 scripts=$({ find .ci .ops test bench -name '*.sh' &&
     grep -rIlE '^#!(/bin/|/usr/bin/env )(ba)?sh' .ci .ops test bench; } | grep -v ^test/lab/mine/ | sort -u)
 
 # server.c needs a file that test/sim/build.sh makes.
-for file in $(echo "$sources" | grep '^[a-z]*/.*c$' | grep -v sim/server.c); do
+for file in $(echo "$sources" | grep '^\.\?[a-z][a-z]*/.*c$' | grep -v sim/server.c); do
     clang-22 $FLAGS -Werror -fsyntax-only "$file"
     gcc $FLAGS -Werror -fsyntax-only "$file"
 done

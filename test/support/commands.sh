@@ -1,15 +1,16 @@
 # shellcheck shell=sh disable=SC2016 # Quoted commands are expanded where they run.
-# Make a sandbox for the tests of estoraje-files and estoraje-restore. It has the installed
-# commands, a standalone node at $node, an empty TMPDIR, and an empty working directory.
+# Make a sandbox for the tests of estoraje-files and estoraje-restore. It has the commands, which are
+# built with sanitizers, a standalone node at $node, an empty TMPDIR, and an empty working directory.
 . test/support/sandbox.sh
 
 node=localhost:8000
-run make install PREFIX=/run
+run cp estoraje "$built"/commands/estoraje-* /run/bin
+export "${disturbed?}" ASAN_OPTIONS=exitcode=99:verify_asan_link_order=0 UBSAN_OPTIONS=exitcode=99
 estoraje -sync second -dataPath /run/data 2>/dev/null &
 eventually curl -f $node/_health
 mkdir "/run/it's here" /run/temporary && cd "/run/it's here" || exit 1
 export TMPDIR=/run/temporary
-step "With $(curl --version | cut -d ' ' -f 1,2 | head -n 1), and $(sort --version | head -n 1)"
+step "With $(curl --version | cut -d ' ' -f 1,2 | head -n 1)"
 
 # ---- The store.
 
@@ -30,16 +31,16 @@ snapshot() {
 
 # ---- Running a command.
 
-# Print the processes of a worker that could still do something. On a busy machine, one that has got
-# SIGKILL or SIGUSR1, which are the bits 0x300, may have to wait for a processor in order to die.
+# Print the processes of curl and of the janitor. One that has got SIGTERM, which is the bit 0x4000,
+# may have to wait for a processor in order to die.
 list_survivors() {
-    find /proc -maxdepth 2 -name cwd -lname "$TMPDIR/*" -printf '%h/status\n' 2>/dev/null |
-        xargs -r grep -sL '^ShdPnd:.*[1-3]..$'
+    grep -lsaE 'config.-.$|UNFINISHED' /proc/[0-9]*/cmdline | sed 's/cmdline$/status/' |
+        xargs -r grep -sLE '^(ShdPnd:.*[4-7c-f]...|Name:.grep)$'
 }
 
 # The command has left no file of its own, and no process.
 has_left_nothing() {
-    prints '' ls -A "$TMPDIR" && prints '' find . -maxdepth 1 -name 'partial-*' && prints '' list_survivors
+    prints '' ls -A "$TMPDIR" && prints '' find . -name 'partial-*' -o -name '.estoraje-*' && prints '' list_survivors
 }
 
 # succeeds COMMAND...: What it prints is then in /run/said.
@@ -55,6 +56,7 @@ fails() {
     shift 2
     "$@" >/run/said 2>/run/reason
     run prints "$expected" echo $?
+    sed -i '/^trying again/d' /run/reason
     run sh -c 'cat /run/reason && [ $(wc -l </run/reason) = 1 ] && grep -ae "$0" /run/reason' "$reason"
     run sh -c '! grep secret /run/said /run/reason'
     run has_left_nothing
@@ -69,28 +71,37 @@ is_refused() {
 
 # ---- Faults.
 
-# wrap PROGRAM COMMANDS: From now on, the program runs those commands first. They find the real one
-# in $real. For curl, $sent has its arguments and its configuration. /run/calls collects those.
-wrap() {
-    mend "$1"
+# wrap_curl COMMANDS: From now on, curl runs those commands first. $asked then has a line
+# "METHOD KEY" for each of its requests, and `send` makes them. The real curl is $real. /run/calls
+# collects those lines, with "curl" before each batch.
+wrap_curl() {
+    mend_curl
     cat >/run/wrapper <<END
 #!/bin/sh
-real=$(command -v "$1") sent=\$*
-case \$sent in *'--config config') sent="\$sent \$(cat config)" ;; esac
-printf '%s\n' "\$sent" >>/run/calls
-$2
-exec \$real "\$@"
+real=$(command -v curl)
+[ "\$*" = '-q --config -' ] || exec \$real "\$@"
+config=\$(cat)
+send() { printf '%s\n' "\$config" | \$real -q --config -; }
+asked=\$(printf '%s\n' "\$config" | awk '/^globoff/ { method = "GET" } /^head\$/ { method = "HEAD" }
+    /^request/ { method = \$3 } /^url/ { sub("^url = .https?://[^/]*/", ""); sub(".\$", ""); print method, \$0 }')
+asks() { printf '%s\n' "\$asked" | grep -qE "\$1"; }
+printf 'curl\n%s\n' "\$asked" >>/run/calls
+$1
+send
 END
-    chmod +x /run/wrapper && mv /run/wrapper "/run/bin/$1" && : >/run/calls
+    chmod +x /run/wrapper && mv /run/wrapper /run/bin/curl && : >/run/calls
 }
-mend() { rm -f "/run/bin/$1" && hash -r; }
+mend_curl() { rm -f /run/bin/curl && hash -r; }
 
-# before PATTERN COMMANDS: The first curl whose $sent matches runs those commands before it begins.
+# before PATTERN COMMANDS: The first curl with a request that matches runs those commands before it begins.
 before() {
     rm -rf /run/once
-    wrap curl "case \$sent in $1) if mkdir /run/once 2>/dev/null; then $2
-    fi ;; esac"
+    wrap_curl "if asks '$1' && mkdir /run/once 2>/dev/null; then $2
+    fi"
 }
+
+# Delete the locks that commands have left, as ten minutes would.
+expire_locks() { list_keys | grep //lock- | sed "s,^,$node/," | xargs -r curl -sg --path-as-is -X DELETE; }
 
 # start_proxy RULES: Put HAProxy with those rules before the node, at $proxy. The variable
 # proc.count numbers the requests. Commands then do not wait between their tries.
@@ -116,10 +127,10 @@ END
     haproxy -f /run/haproxy.cfg >/run/haproxy.log 2>&1 &
     haproxy=$!
     eventually curl -f $proxy/_health
-    wrap sleep 'exit 0'
+    export PAUSES=none
 }
 stop_proxy() {
-    mend sleep
+    unset PAUSES
     [ -z "${haproxy-}" ] || { kill -KILL "$haproxy" && wait "$haproxy" 2>/dev/null; }
     haproxy=''
 }
@@ -153,3 +164,39 @@ describe() {
     (cd "$1" && find . -printf '%p %M %l\n' && find . -type f -exec cksum {} +) | sort
 }
 is_same_tree() { describe "$1" >/run/described && describe "$2" | diff -a /run/described -; }
+
+# ---- estoraje-files.
+
+here=$PWD
+export here node
+put() { estoraje-files put "$1" "$node/$2"; }
+get() { estoraje-files get "$node/$1" "$2"; }
+remove() { estoraje-files rm "$node/$1"; }
+count_keys() { list_keys "$1" | wc -l; }
+has_only() { run prints "$1" sh -c "curl -s '$node/?list' | xargs"; }
+
+# listed KEY: Print what ls does, without the times and the host.
+listed() { estoraje-files ls "$node/$1" | cut -f 2- | sed "s,http://$node/,," | xargs; }
+
+# fetches KEY PATH: get gives a copy of that tree or file.
+fetches() {
+    succeeds get "$1" fetched
+    if [ -d "$2" ]; then run is_same_tree "$2" fetched; else run cmp "$2" fetched; fi
+    rm -r fetched
+}
+
+# begin DESCRIPTION: Most steps begin with an empty store.
+begin() {
+    step "$1"
+    mend_curl
+    stop_proxy
+    delete_keys
+}
+
+# Create two large files, a small one, and two trees.
+create_samples() {
+    head -c 16777217 /dev/urandom >large
+    head -c 16777217 /dev/urandom >larger
+    echo small >small
+    mkdir -p one/sub two && echo 1 >one/a && echo 1 >one/sub/b && echo 2 >two/a
+}

@@ -1,4 +1,4 @@
-# shellcheck shell=sh
+# shellcheck shell=sh disable=SC2034 # The suites use our variables.
 # Each suite in test/ops begins by reading this file, at the top of the checkout.
 # It first sets NEEDS to the tools that it needs besides the usual ones.
 #
@@ -21,12 +21,18 @@ if [ $$ != 1 ]; then
 fi
 trap 'exit 1' INT TERM
 
+built=$PWD/build
+
 # The machines hide /var and /usr/local/bin, so we copy etcd too.
 mount -t tmpfs none /run && ip link set lo up && mkdir /run/bin '/run/a checkout' &&
     cp "$(command -v etcd)" "$(command -v etcdctl)" /run/bin &&
     cp -r --preserve=timestamps Makefile README.md ./*.[ch] estoraje test bench .ops .ci \
         '/run/a checkout' && cd '/run/a checkout' || exit 1
 checkout=$PWD
+
+# After `export $disturbed`, the commands obey the variables of support/command-faults.c.
+cp "$built/command-faults.so" /run/bin || exit 1
+disturbed=LD_PRELOAD=/run/bin/command-faults.so
 
 # Without this file, curl would read the one in the real home directory.
 touch /run/.curlrc
