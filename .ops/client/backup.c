@@ -88,8 +88,8 @@ static struct backup download_from_any(char **urls) {
     die("%s", problems);
 }
 
-static const char
-    *unsynced; /* It has its name, but a failure must delete it. */
+/* This backup has its name, but a failure must still delete it. */
+static const char *unsynced;
 
 static void delete_unsynced(void) {
     unlink(unsynced);
@@ -118,7 +118,7 @@ static void publish(struct backup *backup, const char *directory) {
 
 /* ---- Deleting older backups. The new one is safe, so nothing here is a reason
  * to die. The unit would answer a failure with more backups, for which nothing
- * has made room. These functions return false, and leave the reason in errno. */
+ * has made room. These functions return false, with the reason in errno. */
 
 static bool is_regular(const char *path) {
     struct stat facts;

@@ -344,7 +344,8 @@ struct export {
     uint32_t sum;
 };
 
-/* Verify a file, and call `visit`, unless it is null, for each intact record. */
+/* Verify a file, and call `visit`, unless it is null, for each intact
+ * record. */
 struct export export_scan(const char *path, enum scope scope,
                           void (*visit)(const struct record *, void *),
                           void *argument);

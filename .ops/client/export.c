@@ -96,9 +96,9 @@ static size_t read_line(FILE *file, char *text) {
 /* Find the place to go on, after we have read a damaged record.
  *
  * If it is the size that is wrong, we may have read intact records as a part of
- * the value, so we go back and search that. But a value may itself be an export,
- * whose records would pass for real ones. So we do not go back if a record or
- * the last line comes next, or if the file is just cut off. */
+ * the value, so we go back and search that. But a value may itself be an
+ * export, whose records would pass for real ones. So we do not go back if a
+ * record or the last line comes next, or if the file is just cut off. */
 static void resume(FILE *file, const char *path, off_t value_offset) {
     char line[LINE_BYTES_MAX + 1];
     off_t end_offset = ftello(file);

@@ -40,7 +40,8 @@
  *   name, and what is certainly ours. See sweep.c.
  *
  * A backup is no snapshot, so it may have a new list but only the old pieces.
- * That is why the list of a large file keeps the previous version, with its sum.
+ * That is why the list of a large file keeps the previous version, with its
+ * sum.
  */
 #ifndef FILES_H
 #define FILES_H

@@ -147,9 +147,9 @@ static struct list version_of_file(const char *key) {
 /* Return the list of what a key stands for. If that is its plain value, return
  * FOREIGN, and leave the value in the file `result`.
  *
- * We ask for the list only after the plain key. A list from before that may have
- * been hidden by a newer plain key, which a put has deleted since. A key with a
- * final slash stands for its value only if that is no list. */
+ * We ask for the list only after the plain key. A list from before that may
+ * have been hidden by a newer plain key, which a put has deleted since. A key
+ * with a final slash stands for its value only if that is no list. */
 static struct list look_up(const char *key, const char *result) {
     const char *name = path_trim(key);
 
@@ -212,8 +212,8 @@ static void die_of_damage(const struct list *list, const char *problem) {
 /* Fetch what a key stands for, and return its path in the workshop.
  *
  * A put that changes the layout can hide both the plain key and the list from
- * one look, so we look twice. And a put may free the pieces that we are about to
- * fetch, so we begin again if the list has changed. */
+ * one look, so we look twice. And a put may free the pieces that we are about
+ * to fetch, so we begin again if the list has changed. */
 static const char *fetch(const char *key) {
     struct list failed = {};
     const char *problem = nullptr;

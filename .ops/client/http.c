@@ -306,7 +306,8 @@ bool http_exists(struct request *r) {
     return r->status == 200 || r->status == 206 || r->status == 416;
 }
 
-/* Read the body of a response with a function of disk.c, and delete its file. */
+/* Read the body of a response with a function of disk.c, and delete its
+ * file. */
 static struct bytes take_body(struct request *r,
                               struct bytes (*read_file)(const char *)) {
     bool has_body = http_exists(r) && r->status != 416;

@@ -141,9 +141,9 @@ static struct table request_others(void) {
     return heads;
 }
 
-/* Return a time that the store's clocks have certainly reached. That is the time
- * of our own fresh lock. Without one, we take the newest lock that we have seen,
- * and add how long we have watched it. */
+/* Return a time that the store's clocks have certainly reached. That is the
+ * time of our own fresh lock. Without one, we take the newest lock that we have
+ * seen, and add how long we have watched it. */
 static double store_time(struct table heads) {
     static double newest;
     static struct moment seen_at;
@@ -221,8 +221,8 @@ void lock_for_rm(const char *place, void (*recheck)(void)) {
         recheck();
 }
 
-/* ---- Deleting. An rm without a lock tries for one before each batch, since its
- * deletes make room, also for a put. */
+/* ---- Deleting. An rm without a lock tries for one before each batch, since
+ * its deletes make room, also for a put. */
 
 void delete_keys(struct table keys) {
     for (size_t first = 0; first < keys.count; first += BATCH_REQUESTS) {

@@ -1,5 +1,6 @@
 /*
- * old.c - The layouts of 6.1 and 6.2, which we read and remove, but never write.
+ * old.c - The layouts of 6.1 and 6.2, which we read and remove, but never
+ * write.
  *
  *     A file   URL/SUM/0000   its pieces
  *              URL/checksum   that SUM, a space, and the last piece's number

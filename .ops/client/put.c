@@ -182,7 +182,8 @@ static struct place *inspect_for_file(const char *name) {
     return place;
 }
 
-/* Where nothing else is, a small file needs no lock, since it deletes nothing. */
+/* Where nothing else is, a small file needs no lock, since it deletes
+ * nothing. */
 static uint64_t put_small_file(const char *path, const char *name) {
     struct bytes value = local_read_small_file(path);
     struct place *place = inspect_for_file(name);

@@ -9,8 +9,8 @@
  *   5. Delete and import.
  *
  * Steps 1 to 4 change no key. The plan comes from what step 2 has really saved,
- * so we change only keys that an undo can bring back, or that we add. An undo is
- * an exact restore of the saved export, for only those keys.
+ * so we change only keys that an undo can bring back, or that we add. An undo
+ * is an exact restore of the saved export, for only those keys.
  */
 #include "files.h"
 
@@ -148,7 +148,8 @@ static bool has_expired(const struct item *item, time_t time) {
     return item->expiry != 0 && item->expiry <= time;
 }
 
-/* Export the present keys into a file, and return them, and the store's time. */
+/* Export the present keys into a file, and return them, and the store's
+ * time. */
 static struct table read_store(const char *path, time_t *time) {
     struct table items = {};
     struct request *get = http_queue((struct request){
@@ -397,7 +398,8 @@ static void write_store(const struct plan *plan, const char *backup_path) {
     delete_items(plan->hiding);
 }
 
-/* With the prefix PLACE/, we have not saved the key PLACE, so that must stay. */
+/* With the prefix PLACE/, we have not saved the key PLACE, so that must
+ * stay. */
 static void warn_of_plain_key(struct table backup) {
     const char *place = path_parent(prefix);
 

@@ -1,9 +1,9 @@
 /*
  * rm.c - Remove one tree or file, finished or not.
  *
- * We delete from the lowest precedence up, so no step uncovers an older version.
- * Whatever tells us that a key is ours goes after that key, so that an rm which
- * has failed can be repeated.
+ * We delete from the lowest precedence up, so no step uncovers an older
+ * version. Whatever tells us that a key is ours goes after that key, so that an
+ * rm which has failed can be repeated.
  */
 #include "files.h"
 

@@ -20,7 +20,8 @@ struct candidate {
     struct request *peek;
 };
 
-/* Add the place of a claim or a piece, unless it is the last one that we have. */
+/* Add the place of a claim or a piece, unless it is the last one that we
+ * have. */
 static void add_owner(struct table *candidates, const char *key) {
     const struct candidate *last = table_at(*candidates, candidates->count - 1);
     size_t len = key_place_len(key);
@@ -106,7 +107,8 @@ static void describe_list(struct thing *thing, struct place *place,
     thing->time = list->time;
     thing->is_damaged = list->problem != nullptr && !list->is_later;
 
-    /* An old list has no time of its own, and a damaged one may have lost it. */
+    /* An old list has no time of its own, and a damaged one may have lost
+     * it. */
     struct request *peek = place->list_peek;
     if (thing->is_old)
         peek = thing->is_tree ? place->old_peeks.tree : place->old_peeks.file;
@@ -180,7 +182,8 @@ static void describe_some(struct table things) {
     http_forget(mark);
 }
 
-/* An old layout inside a tree is a large file of that tree, or just its files. */
+/* An old layout inside a tree is a large file of that tree, or just its
+ * files. */
 static bool is_part_of_a_tree(const struct thing *thing, struct table things) {
     for (char *at = path_parent(thing->name); thing->is_old && *at != '\0';
          at = path_parent(at)) {

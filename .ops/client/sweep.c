@@ -77,7 +77,8 @@ struct table keys_outside_inner_places(struct place *place) {
     return table_sorted(keys);
 }
 
-/* Delete the claims other than that of the tree which stays, and their files. */
+/* Delete the claims other than that of the tree which stays, and their
+ * files. */
 static void sweep_claims(struct place *place, const struct list *kept,
                          struct table kept_parts) {
     struct table other_keys = {}, suspects = {};
@@ -98,8 +99,9 @@ static void sweep_claims(struct place *place, const struct list *kept,
     delete_keys(claims);
 }
 
-/* We have inspected the place under the lock. Since then, only commands with our
- * own goal have stored anything, so all that we may delete was there already. */
+/* We have inspected the place under the lock. Since then, only commands with
+ * our own goal have stored anything, so all that we may delete was there
+ * already. */
 void sweep(struct place *place, const struct list *kept) {
     struct table kept_parts = list_parts(kept), pieces = {};
 

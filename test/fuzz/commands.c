@@ -14,8 +14,8 @@
 const char *const COMMAND = "fuzzer";
 const char *const USAGE = "";
 
-/* ---- Lists. The fuzzer would never find 64 hex digits, so "#" stands for them,
- * and the input's first byte chooses the heading. */
+/* ---- Lists. The fuzzer would never find 64 hex digits, so "#" stands for
+ * them, and the input's first byte chooses the heading. */
 
 static struct bytes list_expand(const uint8_t *data, size_t len) {
     static const char *const HEADINGS[] = {"", "estoraje tree 1 1 1.0\n",
@@ -74,8 +74,9 @@ static void fuzz_list(const uint8_t *data, size_t len) {
     free(text.data);
 }
 
-/* ---- Exports. The fuzzer would never find a checksum either. So a byte 1 begins
- * a record, which is made of the bytes up to the next 2, and a 3 is the last line. */
+/* ---- Exports. The fuzzer would never find a checksum either. So a byte 1
+ * begins a record, which is made of the bytes up to the next 2, and a 3 is the
+ * last line. */
 
 static size_t record_expand(FILE *out, struct export *export,
                             const uint8_t *data, size_t len) {

@@ -1,6 +1,6 @@
 /*
- * damage.c - The server and estoraje-restore each have a parser of exports. Both
- * get the same damaged files, and must take the same records.
+ * damage.c - The server and estoraje-restore each have a parser of exports.
+ * Both get the same damaged files, and must take the same records.
  *
  * There is one difference. If the size of a record is too large, the server
  * skips the records that this size covers. The command can go back in its file,

@@ -1,10 +1,11 @@
 /*
  * races.c - Two or three commands of estoraje-files meet at the place "u".
  *
- * Each command talks to a port of its own, where this program holds its request.
- * A seed decides whose request goes to the node next, whether a write gets 504
- * although it is applied, and where a command is killed. A stand-in makes curl
- * send the requests of a batch one by one, in an order that the seed decides too.
+ * Each command talks to a port of its own, where this program holds its
+ * request. A seed decides whose request goes to the node next, whether a write
+ * gets 504 although it is applied, and where a command is killed. A stand-in
+ * makes curl send the requests of a batch one by one, in an order that the seed
+ * decides too.
  *
  * These must hold after each request:
  *
@@ -16,7 +17,8 @@
  * In the end, another put succeeds, and leaves at most two versions. An rm then
  * leaves exactly the keys of other programs.
  *
- * The commands are built with tiny pieces. SEED=N runs one seed, and RUNS=N more.
+ * The commands are built with tiny pieces. SEED=N runs one seed, and RUNS=N
+ * more.
  */
 #include "../support/harness.h"
 
@@ -33,8 +35,9 @@ constexpr char NOTHING = '-';
 constexpr char BROKEN = '?';
 constexpr char READER = 'g';
 
-/* Each scenario has the version before, and those of the commands. The files s and
- * t are small, and L, M and N are large. A and B are trees, and "-" is an rm. */
+/* Each scenario has the version before, and those of the commands. The files s
+ * and t are small, and L, M and N are large. A and B are trees, and "-" is an
+ * rm. */
 static const char *const scenarios[] = {"LsM",  "LsMg", "sLt",  "LMN",  "LMM",
                                         "LMNg", "-sL",  "Ls-",  "LM-g", "sL-",
                                         "LstM", "-AB",  "-ABg", "-AA",  "A-B",
@@ -68,7 +71,8 @@ static const char stand_in[] =
     "        printf \"%s%s\", blocks[i], (n > 0 ? \"next\\n\" : \"\")\n"
     "        blocks[i] = blocks[n] } }' | PATH=${PATH#*:} curl \"$@\"\n";
 
-/* Build the command from its sources, after a script for sed has changed them. */
+/* Build the command from its sources, after a script for sed has changed
+ * them. */
 static void prepare(const char *edit) {
     MUST("mkdir .ops bin A B && cp -r '%s/.ops/client' .ops && cp '%s'/ring.? ."
          " && cp '%s/build/command-faults.so' .",
@@ -233,7 +237,8 @@ static void actor_await(struct actor *a) {
         fdopen(accept4(a->listener, nullptr, nullptr, SOCK_CLOEXEC), "r");
 }
 
-/* Pass an actor's request on, and its response back. Return true for a write. */
+/* Pass an actor's request on, and its response back. Return true for a
+ * write. */
 static bool actor_relay(struct actor *a, bool casts_doubt) {
     struct response head = http_receive(a->connection, true);
     size_t len = strtoul(response_header(head, "Content-Length"), nullptr, 10);

@@ -7,7 +7,7 @@
  *     SPEED=N            the clocks run N times as fast, and pauses too
  *     PAUSES=none        pauses end at once
  *     CLOCK_SHIFT=N      the time of day is N seconds ahead, or behind
- *     DAY_FILE=PATH      time() is 04:30 on the day of January 2030 in that file
+ *     DAY_FILE=PATH      time() is 04:30 on that file's day of January 2030
  *     FAILING_SYNC=KIND  fsync() fails for each "file" or each "directory"
  *     NO_LINKS=1         link() fails, as on FAT
  *     STEP=N             the Nth step meets $FAULT, which is "fail" or "kill"

@@ -34,8 +34,8 @@ snapshot() {
 # Print the processes of curl and of the janitor. One that has got SIGTERM, which is the bit 0x4000,
 # may have to wait for a processor in order to die.
 list_survivors() {
-    grep -lsaE 'config.-.$|UNFINISHED' /proc/[0-9]*/cmdline | sed 's/cmdline$/status/' |
-        xargs -r grep -sLE '^(ShdPnd:.*[4-7c-f]...|Name:.grep)$'
+    grep -lsaE 'config.-.$|UNFINISHE[D]' /proc/[0-9]*/cmdline | sed 's/cmdline$/status/' |
+        xargs -r grep -slE '^ShdPnd:.*[^4-7c-f]...$'
 }
 
 # The command has left no file of its own, and no process.
