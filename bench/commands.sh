@@ -78,6 +78,7 @@ case_commands() {
         begin "$count"
         start_estoraje "$count"
         compare_files small '600 small files' curl
+        end_table
         compare_files large '1 GiB' curl_or_the_sum
         end_table
         compare_files small '600 small files' version_6_3

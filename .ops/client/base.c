@@ -130,25 +130,40 @@ struct table table_range(struct table table, size_t first, size_t count_max) {
                           .count = count < count_max ? count : count_max};
 }
 
+void table_sort_by(struct table table,
+                   int (*compare)(const void *, const void *)) {
+    if (table.count > 1)
+        qsort((void *)table.items, table.count, sizeof(void *), compare);
+}
+
 static const char *name_of(const void *item) {
     return *(const char *const *)item;
 }
 
-static int compare_names(const void *a, const void *b) {
-    return strcmp(name_of(*(void *const *)a), name_of(*(void *const *)b));
+/* We sort pointers to the slots of a table. If two names are equal, the later
+ * slot comes first. */
+static int compare_slots(const void *a, const void *b) {
+    void **x = *(void **const *)a, **y = *(void **const *)b;
+    int order = strcmp(name_of(*x), name_of(*y));
+
+    if (order != 0)
+        return order;
+    return x > y ? -1 : 1;
 }
 
 struct table table_sorted(struct table table) {
-    struct table all = {}, unique = {};
+    struct table slots = {}, sorted = {};
+    const char *last_name = nullptr;
 
-    FOR_EACH(void, item, table)
-        table_add(&all, item);
-    if (all.count > 1)
-        qsort((void *)all.items, all.count, sizeof(void *), compare_names);
-    for (size_t i = 0; i < all.count; i++)
-        if (i == 0 || !equals(name_of(all.items[i - 1]), name_of(all.items[i])))
-            table_add(&unique, all.items[i]);
-    return unique;
+    for (size_t i = 0; i < table.count; i++)
+        table_add(&slots, (void *)&table.items[i]);
+    table_sort_by(slots, compare_slots);
+    FOR_EACH(void *, slot, slots) {
+        if (last_name == nullptr || !equals(name_of(*slot), last_name))
+            table_add(&sorted, *slot);
+        last_name = name_of(*slot);
+    }
+    return sorted;
 }
 
 /* Return how many items sort before a name. */

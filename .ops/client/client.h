@@ -2,8 +2,9 @@
  * client.h - What estoraje-files, estoraje-backup and estoraje-restore share.
  *
  * Those commands begin in files.c, backup.c and restore.c. A function that
- * fails does not return, but calls die(). A command is short-lived, so it frees
- * only the values that it transfers, and what memory_release() covers.
+ * fails calls die(), unless its comment says that it returns the failure. A
+ * command is short-lived, so it frees only the values that it transfers, and
+ * what memory_release() covers.
  */
 #ifndef CLIENT_H
 #define CLIENT_H
@@ -16,6 +17,7 @@
 #define __BSD_VISIBLE     1
 #define _FILE_OFFSET_BITS 64
 
+#include <assert.h>
 #include <errno.h>
 #include <fcntl.h>
 #include <inttypes.h>
@@ -83,7 +85,11 @@ struct table {
 void table_add(struct table *table, void *item);
 void *table_at(struct table table, size_t index); /* Or null. */
 struct table table_range(struct table table, size_t first, size_t count_max);
-struct table table_sorted(struct table table); /* With each name once. */
+void table_sort_by(struct table table,
+                   int (*compare)(const void *, const void *));
+
+/* Return a sorted copy. Of several items with one name, it has the last. */
+struct table table_sorted(struct table table);
 void *table_find(struct table sorted, const char *name);
 struct table table_with_prefix(struct table sorted, const char *prefix);
 struct table split(const char *text, char separator);
@@ -144,16 +150,20 @@ void require(bool is_ok, const char *verb, const char *path);
 void progress(const char *what, uint64_t number, uint64_t count);
 void progress_clear(void);
 
-/* The monotonic clock may stand still while the machine sleeps, and the other
- * may be set back. So we take whichever of them has advanced more. */
 struct moment {
     struct timespec monotonic, real;
 };
 
 struct moment moment_now(void);
+
+/* The monotonic clock may stand still while the machine sleeps, and the other
+ * may be set to any time. So this returns whichever has advanced more. */
 double seconds_since(struct moment then);
 
-/* ---- names.c: Keys, paths, URLs and arguments.
+/* This goes by the monotonic clock alone, so it is never too much. */
+double least_seconds_since(struct moment then);
+
+/* ---- names.c: Keys, paths and URLs.
  *
  * A name may have any bytes. We keep it percent-encoded, so that it is one word
  * and can go into a URL. Each name has exactly one such "canonical" form:
@@ -186,8 +196,11 @@ const char *url_parse_key(const char *url);
 void url_parse_store(const char *url);
 const char *url_show(const char *key);
 
-/* Refuse the command line, with the exit code 2. */
+/* ---- arguments.c: The command line. */
+
 extern const char *const COMMAND, *const USAGE;
+
+/* Refuse the command line, with the exit code 2. */
 [[noreturn]]
 void misuse(const char *problem);
 void check_argument(const char *argument);
@@ -265,8 +278,11 @@ struct request *http_list(const char *prefix);
 struct request *http_list_some(const char *prefix, int limit);
 void http_put(const char *key, struct bytes value, const char *type);
 void http_delete(const char *key);
-void http_begin(void); /* Later requests then wait until this batch is done. */
 void http_finish(void);
+
+/* Start the requests that wait, which must fit into one batch, and return at
+ * once. No later request begins until they are done. */
+void http_barrier(void);
 void http_cancel(void); /* Drop the reads that have not begun. */
 const char *http_new_file(void);
 

@@ -275,6 +275,9 @@ const char *failure_explain(const struct request *r) {
 
     if (r->code == CURL_CANNOT_WRITE)
         return explain_full_disk(r->reply != nullptr ? r->reply : r->head);
+    if (r->status == 413)
+        return "413; let the proxy take bodies of any size, as nginx does with "
+               "client_max_body_size 0";
     if (r->status == 401 || (r->code == 0 && r->status != 0))
         return explain_status(r);
     if (r->code == CURL_BAD_CERTIFICATE)

@@ -32,9 +32,10 @@
  *   the others. rm deletes from the lowest precedence up. So wherever either
  *   stops, get finds a whole version that has not been replaced.
  *
- *   ONE LOCK. Only the holder of a place's lock deletes anything there, or
+ *   ONE LOCK. A command holds a place's lock while it deletes files there, or
  *   stores more than a plain key. lock.c says how that works without
- *   conditional writes. get takes no lock, but verifies all against the list.
+ *   conditional writes, and what rm does in a store that is too full for a
+ *   lock. get takes no lock, but verifies each key that a list names.
  *
  *   ONE SWEEP. After its own commit, a command deletes what the list does not
  *   name, and what is certainly ours. See sweep.c.
@@ -74,13 +75,17 @@ const char *sum_of(const char *data, size_t len);
 
 /* ---- list.c: The grammar of keys and lists. */
 
-/* A VERSION is the key below which a large file has its pieces. 6.3 stored a
- * claim there. */
+/* A VERSION is URL//file-HASH, which get accepts as a URL. Only 6.3 has stored
+ * a key with that name. */
 enum role { ORDINARY, LOCK, CLAIM, TREE_PIECE, VERSION, FILE_PIECE };
 
 /* Return what the shape of a key makes it, and the length of its place. */
 enum role key_role(const char *key);
 size_t key_place_len(const char *key);
+
+/* We wait for any key that looks like a LOCK, in case another program follows
+ * our protocol. But we delete a lock only if its name is exactly as ours. */
+bool key_is_our_lock(const char *key);
 
 enum kind { DIRECTORY, REGULAR, PROGRAM, LINK, COPY };
 
@@ -102,7 +107,8 @@ struct list {
     enum { ABSENT, FOREIGN, TREE, LARGE_FILE } type;
     const char *place;
 
-    /* A list with a problem has no entries. It is damaged, or it is later. */
+    /* A list has a problem if it is damaged, or in the format of a later
+     * version. It then has no entries. */
     const char *problem;
     bool is_later;
 
@@ -165,6 +171,7 @@ struct old_peeks {
 
 struct old_peeks old_peek(const char *place, bool wants_file);
 bool old_may_exist(struct old_peeks peeks);
+void old_request_more(struct old_peeks peeks); /* This only saves time. */
 
 /* Return an old layout as a list of today, given the listing of PLACE/. */
 struct list old_receive(const char *place, struct old_peeks peeks,
@@ -196,9 +203,13 @@ void place_receive(struct place *place);
 
 struct request *place_listing(struct place *place); /* That of PLACE/. */
 bool place_has_tree(const struct place *place);     /* Finished or not. */
-bool place_is_plain(
-    const struct place *place);        /* It has only locks or a key. */
+
+/* Return true if a place has nothing, except perhaps locks and a plain key. */
+bool place_is_plain(const struct place *place);
 bool has_keys_below(const char *name); /* Locks do not count. */
+
+/* Die if a name, which is no tree or file itself, has keys below it. */
+void refuse_folder(const char *name);
 struct list list_receive(const char *place, struct request *peek);
 
 /* Return the list of a tree in which a place lies. It is ABSENT if there is
@@ -208,11 +219,10 @@ struct list tree_above(const char *name, bool is_writer);
 /* Finish an inspection, and die if nobody may change that place. */
 void place_receive_for_writing(struct place *place);
 
-/* The last dies if a proxy before the store merges the slashes in a path. The
- * first lets us find that out in the background. */
+/* Begin to find out whether a proxy merges the slashes in a path. */
 void proxy_probe(void);
 bool proxy_merges_slashes(void);
-void check_slashes(void);
+void check_slashes(void); /* Die if it does. */
 
 /* ---- lock.c and sweep.c */
 
@@ -223,7 +233,7 @@ void lock_for_put(const char *place, const char *goal, bool is_tree);
 /* rm goes on without a lock if the store cannot take one. We call `recheck`
  * whenever another command may have had its turn. */
 void lock_for_rm(const char *place, void (*recheck)(void));
-bool lock_is_for_put(const char *key);
+bool lock_is_for_put(const struct key *key);
 
 /* Delete keys under the lock. Each item of the table begins with a name. */
 void delete_keys(struct table keys);
@@ -251,6 +261,7 @@ struct thing {
     uint64_t bytes;
     double time;
     bool exists, is_tree, is_old, is_complete, is_being_put;
+    bool is_hidden;            /* It is a tree with a plain key beside it. */
     bool is_damaged, is_later; /* These are about its list. */
 };
 

@@ -89,6 +89,7 @@ static struct entry *renamed(const struct entry *entry, const char *name) {
     return copy;
 }
 
+/* The list of a LARGE_FILE has just one entry, so it serves for any file. */
 static struct list only_file(const struct list *whole,
                              const struct entry *file) {
     struct list list = {LARGE_FILE, whole->place, .id = whole->id,
@@ -144,41 +145,66 @@ static struct list version_of_file(const char *key) {
 
 /* ---- Finding what is there. */
 
-/* Return the list of what a key stands for. If that is its plain value, return
- * FOREIGN, and leave the value in the file `result`.
- *
- * We ask for the list only after the plain key. A list from before that may
- * have been hidden by a newer plain key, which a put has deleted since. A key
- * with a final slash stands for its value only if that is no list. */
-static struct list look_up(const char *key, const char *result) {
-    const char *name = path_trim(key);
+/* Return the list of a place, or else its old layout, or else an ABSENT one. */
+static struct list list_at(const char *name) {
+    struct request *peek = http_peek(format("%s/", name));
+    struct old_peeks old = old_peek(name, true);
+    struct list list = list_receive(name, peek);
 
+    if (list_is_ours(&list))
+        return list;
+    if (old_may_exist(old))
+        return old_receive(name, old, http_list(format("%s/", name)));
+    return (struct list){};
+}
+
+struct finding {
+    bool is_plain; /* The value has been fetched, and no list names it. */
+    struct list list;
+};
+
+/* Find what a key stands for, in the order of the precedence. A plain value
+ * goes into the file `result`.
+ *
+ * We ask for the list only after the plain key. Suppose that we read an old
+ * list first, which a plain key hides. A put then stores a new list, and
+ * deletes that key. We would find no plain key, and fetch a version that was
+ * long gone. */
+static struct finding look_up(const char *key, const char *result) {
     if (key_role(key) == VERSION)
-        return version_of_file(key);
+        return (struct finding){.list = version_of_file(key)};
 
     struct request *plain = http_queue(
         (struct request){GET, key, .reply = result, .head = http_new_file()});
-    struct list tree = tree_above(name, false);
-    struct list list = part_of_tree(&tree, name);
-    bool is_plain = !equals(http_header(plain, "ETag"), "");
-
-    if (http_exists(plain) && !is_plain)
+    struct list tree = tree_above(key, false);
+    bool has_value = !equals(http_header(plain, "ETag"), "");
+    if (http_exists(plain) && !has_value)
         die("%s is not a key", url_show(key));
-    if (list.type == ABSENT && !(is_plain && equals(key, name))) {
-        struct request *peek = http_peek(format("%s/", name));
-        struct old_peeks old = old_peek(name, true);
 
-        list = list_receive(name, peek);
-        if (!list_is_ours(&list) && old_may_exist(old))
-            list = old_receive(name, old, http_list(format("%s/", name)));
-    }
-    if (list_is_ours(&list)) {
-        unlink(result);
-        return list;
-    }
-    if (is_plain)
-        return (struct list){.type = FOREIGN};
-    return tree.problem != nullptr ? tree : (struct list){};
+    /* If the list of a tree is damaged, any key below may be one of its
+     * files. */
+    bool may_be_listed = tree.problem != nullptr ||
+                         table_find(list_parts(&tree), key) != nullptr;
+    if (has_value && !may_be_listed)
+        return (struct finding){.is_plain = true};
+    unlink(result);
+
+    struct list list = part_of_tree(&tree, key);
+    if (list.type == ABSENT && !has_value)
+        list = list_at(key);
+    if (list.type == ABSENT && tree.problem != nullptr)
+        list = tree;
+    return (struct finding){.list = list};
+}
+
+/* A URL with a final slash means the same as without it, unless another program
+ * has stored a value under that very key. */
+static const char *without_idle_slash(const char *key) {
+    if (!ends_with(key, "/"))
+        return key;
+
+    struct list list = list_receive(path_trim(key), http_peek(key));
+    return list.type == FOREIGN ? key : path_trim(key);
 }
 
 [[noreturn]]
@@ -190,10 +216,7 @@ static void die_of_absence(const char *name) {
     if (place->own_keys.count > 0 || tree.problem != nullptr)
         die("%s is unfinished; a put or an rm is running there, or has failed",
             url_show(tree.problem != nullptr ? tree.place : name));
-    if (has_keys_below(name))
-        die("%s is a folder, and not one tree or file; estoraje-files ls shows "
-            "those that it has",
-            url_show(name));
+    refuse_folder(name);
     die("nothing is stored at %s", url_show(name));
 }
 
@@ -220,9 +243,10 @@ static const char *fetch(const char *key) {
 
     for (int round = 0, misses = 0; misses < 2; round++) {
         const char *result = format("%s/%d", workshop, round);
-        struct list list = look_up(key, result);
+        struct finding found = look_up(key, result);
+        struct list list = found.list;
 
-        if (list.type == FOREIGN)
+        if (found.is_plain)
             return result;
         if (list.problem != nullptr)
             die("the list of %s %s", url_show(list.place), list.problem);
@@ -235,6 +259,7 @@ static const char *fetch(const char *key) {
         if (problem == nullptr)
             return result;
         http_cancel();
+        unlink(result); /* A large file should not take its room twice. */
         failed = list;
     }
     die_of_absence(path_trim(key));
@@ -276,7 +301,7 @@ void get(const char *key, const char *path) {
     process_begin(temporary_path("/tmp"), workshop);
     require(mkdir(workshop, 0700) == 0, "write into", folder);
 
-    const char *result = fetch(key);
+    const char *result = fetch(without_idle_slash(key));
     process_check_signal();
     create_parents(path);
     bool is_published = file_publish(result, path);

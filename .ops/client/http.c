@@ -69,7 +69,8 @@ static void running_await(void) {
     batch_settle(&running);
 }
 
-/* The heartbeat and our exit call this too, so it must call neither. */
+/* The heartbeat and the release of a lock use this function. So it calls no
+ * heartbeat, and a signal does not end a request that has a time limit. */
 bool http_try(struct request *r) {
     struct batch alone = {.requests = {r}, .count = 1};
 
@@ -81,8 +82,9 @@ bool http_try(struct request *r) {
     return r->is_done;
 }
 
-/* We repeat a request for half a minute. If the store has never answered, the
- * URL is probably wrong, and the user should hear of that soon. */
+/* The pauses between our tries add up to half a minute. If the store has never
+ * answered, the URL is probably wrong, and the user should hear of that
+ * soon. */
 static bool may_repeat(const struct request *r, int tries, double seconds) {
     if (!failure_may_pass(r))
         return false;
@@ -139,15 +141,13 @@ static void running_finish(void) {
         if (running.count == 0)
             return;
 
-        size_t others = running.count - 1;
-        struct request *first = running.requests[0];
-        bool is_done = repeat(first);
+        struct batch failed = running;
+        bool is_done = repeat(failed.requests[0]);
         if (!is_done)
-            die("%s", describe_failure(first));
-        for (size_t i = 0; i < others; i++)
-            running.requests[i] = running.requests[i + 1];
-        running.count = others;
-        if (others > 0)
+            die("%s", describe_failure(failed.requests[0]));
+        for (size_t i = 1; i < failed.count; i++)
+            running.requests[running.count++] = failed.requests[i];
+        if (running.count > 0)
             running_start();
     }
 }
@@ -191,8 +191,9 @@ static void queue_advance(void) {
         running_start();
 }
 
-void http_begin(void) {
+void http_barrier(void) {
     queue_advance();
+    assert(queue.first == nullptr);
     if (running.count == 1)
         running_start();
 }
@@ -301,8 +302,10 @@ void http_delete(const char *key) {
 /* ---- Responses. */
 
 bool http_exists(struct request *r) {
-    while (!r->is_done)
+    while (!r->is_done) {
+        assert(running.count > 0 || queue.first != nullptr);
         queue_advance();
+    }
     return r->status == 200 || r->status == 206 || r->status == 416;
 }
 

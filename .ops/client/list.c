@@ -1,6 +1,5 @@
 /*
- * list.c - The grammar of keys and lists, which files.h shows. No other file
- * judges either, except for the layouts of old.c.
+ * list.c - The grammar of keys and lists, which files.h shows.
  */
 #include "files.h"
 
@@ -46,6 +45,15 @@ enum role key_role(const char *key) {
     if (is_piece_number(after(end, "/" VERSION_SHAPE "/")))
         return FILE_PIECE;
     return ORDINARY;
+}
+
+bool key_is_our_lock(const char *key) {
+    const char *name = after(key + key_place_len(key), "//lock-");
+
+    return name != nullptr &&
+           (has_shape(name, "rm-" HEX16) || has_shape(name, "small-" HEX16) ||
+            has_shape(name, HEX16 "-" HEX16) ||
+            has_shape(name, HEX32 "-" HEX16));
 }
 
 /* ---- The keys that a list needs. */

@@ -181,6 +181,8 @@ struct list local_scan_tree(const char *path, const char *place) {
     struct list list = {TREE, .place = place};
 
     root = realpath(path, nullptr);
+    if (root != nullptr && equals(root, "/"))
+        die("the root directory cannot be a tree");
     require(root != nullptr && nftw(root, add_entry, 16, FTW_PHYS) == 0, "read",
             path);
     list.entries = table_sorted(found);

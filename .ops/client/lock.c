@@ -8,7 +8,7 @@
  * A lock has a TTL, so that of a command which has died goes away by itself. We
  * assume that no write is under way by then. The ten minutes allow for that:
  *
- *     4   the lease: we abort if no renewal begun since then has succeeded
+ *     4   the lease: we abort when our last good renewal began that long ago
  *     2   for a request that we have sent
  *     2   for clocks that differ, once for the TTL and once for the versions
  *     2   to spare
@@ -31,8 +31,8 @@ constexpr int RELEASE_SECONDS = 3;
 
 static struct {
     const char *place, *goal;
-    bool covers_below;
-    void (*recheck)(void); /* It is null unless the lock is optional. */
+    bool covers_below, is_optional;
+    void (*recheck)(void); /* Only rm has this. */
 
     const char *key; /* It is null unless that key may exist. */
     bool is_held, has_waited;
@@ -67,7 +67,7 @@ static void renew(void) {
     bool is_renewed = http_try(&put);
     if (is_renewed)
         lock.renewed_at = lock.tried_at;
-    if (put.status == 507 && lock.recheck != nullptr)
+    if (put.status == 507 && lock.is_optional)
         lock.is_held = false;
 }
 
@@ -75,22 +75,25 @@ static void renew(void) {
 static void release(void) {
     bool has_no_doubt = http_wind_down(GRACE_SECONDS);
     struct moment began = moment_now();
-    bool is_released = lock.key == nullptr || !has_no_doubt;
 
-    for (int tries = 0; tries < 3 && !is_released; tries++) {
+    if (lock.key == nullptr || !has_no_doubt)
+        return;
+    for (int tries = 0; tries < 3; tries++) {
         struct request delete = lock_request(DELETE, RELEASE_SECONDS);
+        bool is_released = http_try(&delete);
 
-        is_released =
-            http_try(&delete) || seconds_since(began) >= RELEASE_SECONDS;
+        if (is_released || seconds_since(began) >= RELEASE_SECONDS)
+            return;
     }
 }
 
-/* Each try has a key of its own, which no late write of another can undo. */
+/* Each try has a new key. If we used the old key again, our DELETE of it might
+ * take effect late, and remove the lock while we rely on it. */
 static void store(void) {
     const char *key = format("%s//lock-%s-%016" PRIx64, lock.place, lock.goal,
                              random_number());
 
-    if (!key_fits(key) && lock.recheck != nullptr)
+    if (!key_fits(key) && lock.is_optional)
         return;
     if (!key_fits(key))
         die("the key of the lock has over 1,024 bytes; shorten the URL");
@@ -99,12 +102,12 @@ static void store(void) {
 
     struct request put = lock_request(PUT, 0);
     lock.is_held = http_send_if_room(&put);
-    if (!lock.is_held && lock.recheck == nullptr)
+    if (!lock.is_held && !lock.is_optional)
         die("%s: %s", url_show(lock.place), failure_explain(&put));
 }
 
 static void withdraw(void) {
-    if (!lock.is_held)
+    if (lock.key == nullptr)
         return;
     lock.is_held = false;
     http_queue(lock_request(DELETE, 0));
@@ -118,8 +121,9 @@ static bool has_goal(const char *key, const char *goal) {
     return starts_with(key + key_place_len(key), format("//lock-%s-", goal));
 }
 
-bool lock_is_for_put(const char *key) {
-    return key_role(key) == LOCK && !has_goal(key, RM_GOAL);
+bool lock_is_for_put(const struct key *key) {
+    return key_role(key->name) == LOCK && key->bytes == 0 &&
+           !has_goal(key->name, RM_GOAL);
 }
 
 /* Ask for the ETags of the locks of this place with other goals, of the places
@@ -158,14 +162,17 @@ static double store_time(struct table heads) {
             seen_at = moment_now();
         }
     }
-    return newest + seconds_since(seen_at);
+    return newest + least_seconds_since(seen_at);
 }
 
-/* Say once for whom we wait. Return false if there is nobody.
- *
- * A proxy may have given a lock a longer TTL, so we go by its last renewal. We
+struct rival {
+    const char *key; /* It is null if there is no rival. */
+    double seconds_left;
+};
+
+/* A proxy may have given a lock a longer TTL, so we go by its last renewal. We
  * delete one that is too old, since ls cannot tell that it no longer counts. */
-static bool has_rival(void) {
+static struct rival find_rival(void) {
     struct table heads = request_others();
     double now = heads.count > 0 ? store_time(heads) : 0;
 
@@ -175,21 +182,25 @@ static bool has_rival(void) {
 
         if (!http_exists(head))
             continue;
-        if (seconds_left <= 0) {
+        if (seconds_left > 0)
+            return (struct rival){key, seconds_left};
+        if (key_is_our_lock(key))
             http_queue((struct request){DELETE, key, .is_for_lock = true});
-            continue;
-        }
-        if (!lock.has_waited)
-            warn("waiting for %s at %s; if that command has died, this takes "
-                 "at most %d minutes",
-                 lock_is_for_put(key) ? "a put" : "an rm",
-                 url_show(format("%.*s", (int)key_place_len(key), key)),
-                 seconds_left < LOCK_SECONDS ? (int)seconds_left / MINUTE + 1
-                                             : LOCK_SECONDS / MINUTE);
-        lock.has_waited = true;
-        return true;
     }
-    return false;
+    return (struct rival){};
+}
+
+static void announce_wait(struct rival rival) {
+    const char *place =
+        format("%.*s", (int)key_place_len(rival.key), rival.key);
+    int minutes = rival.seconds_left < LOCK_SECONDS
+                      ? (int)rival.seconds_left / MINUTE + 1
+                      : LOCK_SECONDS / MINUTE;
+
+    warn("waiting for %s at %s; if that command has died, this takes at most "
+         "%d minutes",
+         has_goal(rival.key, RM_GOAL) ? "an rm" : "a put", url_show(place),
+         minutes);
 }
 
 /* ---- Taking the lock. */
@@ -201,8 +212,12 @@ static void acquire(void) {
     http_heartbeat = renew;
     for (uint64_t limit_ms = 100;;) {
         store();
-        if (!has_rival())
+        struct rival rival = find_rival();
+        if (rival.key == nullptr)
             return;
+        if (!lock.has_waited)
+            announce_wait(rival);
+        lock.has_waited = true;
         withdraw();
         pause_ms(limit_ms / 4 + random_number() % limit_ms);
         limit_ms = limit_ms < PAUSE_MAX_MS ? 2 * limit_ms : limit_ms;
@@ -215,7 +230,8 @@ void lock_for_put(const char *place, const char *goal, bool is_tree) {
 }
 
 void lock_for_rm(const char *place, void (*recheck)(void)) {
-    lock = (typeof(lock)){place, RM_GOAL, .recheck = recheck};
+    lock =
+        (typeof(lock)){place, RM_GOAL, .is_optional = true, .recheck = recheck};
     acquire();
     if (lock.has_waited)
         recheck();
@@ -228,7 +244,9 @@ void delete_keys(struct table keys) {
     for (size_t first = 0; first < keys.count; first += BATCH_REQUESTS) {
         struct table batch = table_range(keys, first, BATCH_REQUESTS);
 
-        if (!lock.is_held && lock.recheck != nullptr) {
+        assert(lock.is_held || lock.is_optional);
+        if (!lock.is_held) {
+            withdraw();
             acquire();
             lock.recheck();
         }
@@ -240,5 +258,8 @@ void delete_keys(struct table keys) {
 }
 
 void delete_key(const char *key) {
-    delete_keys((struct table){(void *[]){(void *)&key}, .count = 1});
+    struct table keys = {};
+
+    table_add(&keys, NEW(struct key, key, 0));
+    delete_keys(keys);
 }

@@ -31,11 +31,22 @@ const char *old_list_key(const char *place, bool is_tree) {
     return format("%s%s", place, is_tree ? TREE_SUFFIX : FILE_SUFFIX);
 }
 
+/* Return true if a text has whole lines, which end with NUL, and all are
+ * sums. */
+static bool begins_with_sums(struct bytes text) {
+    const char *line = text.data, *end = text.data + text.len;
+
+    for (; line + strlen(line) < end; line += strlen(line) + 1)
+        if (after(line, HEX64 "  ./") == nullptr)
+            return false;
+    return line > text.data;
+}
+
 bool old_may_begin(const char *key, struct bytes start) {
     bool has_nul = strlen(start.data) < start.len;
 
     if (ends_with(key, TREE_SUFFIX))
-        return has_nul && after(start.data, HEX64 "  ./") != nullptr;
+        return begins_with_sums(start);
     return !has_nul && after(start.data, HEX64 " ####") != nullptr;
 }
 
@@ -45,14 +56,17 @@ struct old_peeks old_peek(const char *place, bool wants_file) {
         wants_file ? http_peek(format("%s" FILE_SUFFIX, place)) : nullptr};
 }
 
-/* If a value begins like a list, ask for all of it, and return true. */
 static bool may_be_list(struct request *peek) {
-    return peek != nullptr && old_may_begin(peek->target, http_text(peek)) &&
-           http_whole(peek) != nullptr;
+    return peek != nullptr && old_may_begin(peek->target, http_text(peek));
 }
 
 bool old_may_exist(struct old_peeks peeks) {
     return may_be_list(peeks.tree) || may_be_list(peeks.file);
+}
+
+void old_request_more(struct old_peeks peeks) {
+    if (may_be_list(peeks.tree))
+        http_whole(peeks.tree);
 }
 
 /* ---- Reading them. */

@@ -33,13 +33,17 @@ struct request *place_listing(struct place *place) {
 void place_request_more(struct place *place) {
     if (list_may_begin(http_text(place->list_peek).data))
         http_whole(place->list_peek);
-    else if (!old_may_exist(place->old_peeks))
+    else if (old_may_exist(place->old_peeks))
+        old_request_more(place->old_peeks);
+    else
         return;
     place_listing(place);
 }
 
+/* A restore can bring a claim back to where a large file is by now. */
 static bool has_new_tree(const struct place *place) {
-    return place->has_claim || place->list.type == TREE;
+    return place->list.type == TREE ||
+           (place->has_claim && place->list.type != LARGE_FILE);
 }
 
 bool place_has_tree(const struct place *place) {
@@ -61,6 +65,13 @@ bool has_keys_below(const char *name) {
         if (key_role(key->name) != LOCK)
             return true;
     return false;
+}
+
+void refuse_folder(const char *name) {
+    if (has_keys_below(name))
+        die("%s is a folder, and not one tree or file; estoraje-files ls shows "
+            "any trees in it",
+            url_show(name));
 }
 
 void place_receive(struct place *place) {
@@ -119,21 +130,15 @@ static struct list outer_receive(const struct outer *outer) {
     return (struct list){};
 }
 
-/* The list of an old tree lies beside that tree, but counts as inside it. */
 struct list tree_above(const char *name, bool is_writer) {
-    const char *beside = old_place_of(name);
     struct table outers = {};
 
-    if (is_writer && beside != nullptr)
-        table_add(&outers, outer_request(beside, is_writer));
     for (char *at = path_parent(name); at[0] != '\0'; at = path_parent(at))
         table_add(&outers, outer_request(at, is_writer));
 
     FOR_EACH(struct outer, outer, outers) {
         struct list tree = outer_receive(outer);
 
-        if (tree.type == TREE && outer->name == beside)
-            continue;
         if (tree.type != TREE && old_may_exist(outer->old_peeks))
             tree = old_receive(outer->name, outer->old_peeks,
                                http_list(format("%s/", outer->name)));
@@ -143,26 +148,42 @@ struct list tree_above(const char *name, bool is_writer) {
     return (struct list){};
 }
 
+/* The list of an old layout has an ordinary name, such as URL/checksum. */
+static void refuse_old_list(const char *key) {
+    if (old_place_of(key) == nullptr)
+        return;
+
+    struct place *owner = place_request(old_place_of(key));
+    place_receive(owner);
+    bool is_tree = owner->old.type == TREE;
+    if (list_is_ours(&owner->old) &&
+        equals(key, old_list_key(owner->name, is_tree)))
+        die("%s is inside the %s %s, which stays as it is", url_show(key),
+            is_tree ? "tree" : "file", url_show(owner->name));
+}
+
 void place_receive_for_writing(struct place *place) {
     struct list tree = tree_above(place->name, true);
 
     if (tree.type == TREE)
         die("%s is inside the tree %s, which stays as it is",
             url_show(place->name), url_show(tree.place));
+    refuse_old_list(place->name);
     place_receive(place);
     if (place->list.is_later)
         die("the list %s/ %s", url_show(place->name), place->list.problem);
 }
 
-/* ---- Proxies. To a node, this path is the key "/", which is absent or has an
- * ETag. With only one slash, it is a listing, which has none. */
+/* ---- Proxies. We send HEAD //?list. A node takes that for the key "/", and
+ * responds with 404, or with an ETag. If a proxy has merged the two slashes,
+ * the node takes it for a listing, and responds with 200 and no ETag. */
 
 static struct request *probe;
 
 void proxy_probe(void) {
     probe = http_head("/?list&limit=1&prefix=//");
     probe->is_optional = true;
-    http_begin();
+    http_barrier();
 }
 
 bool proxy_merges_slashes(void) {

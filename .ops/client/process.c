@@ -4,7 +4,7 @@
  * A process cannot clean up after kill -9. So we start a "janitor", which reads
  * from a pipe that only we hold open. However we end, that pipe ends too. The
  * janitor then ends its process group, in which all our children are, and
- * deletes our files. No other code cleans up.
+ * deletes our temporary files.
  *
  * The janitor is a shell, so a kill by our name misses it. So does a signal to
  * our own process group, such as Ctrl-C, which also spares curl.
@@ -238,10 +238,13 @@ static double seconds_between(struct timespec a, struct timespec b) {
            (double)(b.tv_nsec - a.tv_nsec) / 1e9;
 }
 
+double least_seconds_since(struct moment then) {
+    return seconds_between(then.monotonic, moment_now().monotonic);
+}
+
 double seconds_since(struct moment then) {
-    struct moment now = moment_now();
-    double monotonic = seconds_between(then.monotonic, now.monotonic);
-    double real = seconds_between(then.real, now.real);
+    double monotonic = least_seconds_since(then);
+    double real = seconds_between(then.real, moment_now().real);
 
     return monotonic > real ? monotonic : real;
 }

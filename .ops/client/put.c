@@ -31,8 +31,10 @@ static void refuse_foreign_list(const struct place *place) {
 
 /* ---- A tree. */
 
-/* If a folder of builds became a tree, nobody could add or remove one. Our own
- * files may look like an old layout, though. */
+/* If a folder of builds became a tree, nobody could add or remove a build. But
+ * our tree may itself have files such as sub.sha256 and sub/a. If an earlier
+ * try has stored those, they look like an old tree, and are no reason to
+ * refuse. */
 static void refuse_things_below(struct place *place, struct table parts) {
     struct table things = survey(place->name, place_listing(place), false);
 
@@ -83,6 +85,9 @@ static struct table check_place(struct place *place, const struct list *tree,
         place->old.type == LARGE_FILE)
         die("%s has a file or a key already; " ADVICE, url_show(place->name));
     refuse_foreign_list(place);
+    if (stored->problem != nullptr)
+        die("the list of %s %s; " ADVICE, url_show(place->name),
+            stored->problem);
     if (place->old.type == TREE || (stored->type == TREE && !is_same))
         die("%s has another tree, which is never overwritten; " ADVICE,
             url_show(place->name));
@@ -162,8 +167,10 @@ void put_tree(const char *path, const char *name) {
     place_receive_for_writing(place);
     struct table stored_types = request_types(check_place(place, &tree, parts));
 
+    /* No file may be stored without a claim that names it. */
+    http_finish();
     http_put(claim_key(&tree), text, "text/plain");
-    http_begin();
+    http_barrier();
     free(text.data);
     upload_tree(parts, stored_types);
     store_list(&tree);
@@ -218,6 +225,23 @@ static const char *upload_pieces(struct table parts) {
     return sum_finish(&sum);
 }
 
+/* Return the version that stays beside a new one. That is the stored version,
+ * unless it is the same as the new one, or a restore has left it incomplete. */
+static struct entry choose_previous(const struct place *place,
+                                    const struct entry *file) {
+    const struct entry *stored = table_at(place->list.entries, 0);
+
+    if (stored == nullptr || equals(stored->key, file->key))
+        return place->list.previous;
+
+    struct table parts = entry_parts(stored);
+    struct table keys = table_sorted(place->own_keys);
+    FOR_EACH(struct part, part, parts)
+        if (table_find(keys, part->name) == nullptr)
+            return place->list.previous;
+    return *stored;
+}
+
 static uint64_t put_large_file(const char *path, const char *name) {
     struct entry *file = local_scan_large_file(path, name);
     struct list list = {LARGE_FILE, name, .bytes = file->bytes};
@@ -229,11 +253,7 @@ static uint64_t put_large_file(const char *path, const char *name) {
     struct place *place = inspect_for_file(name);
     refuse_foreign_list(place);
 
-    /* Putting the same version again must not push out the one before it. */
-    const struct entry *stored = table_at(place->list.entries, 0);
-    if (stored != nullptr)
-        list.previous =
-            equals(stored->key, file->key) ? place->list.previous : *stored;
+    list.previous = choose_previous(place, file);
     file->sum = upload_pieces(parts);
     table_add(&list.entries, file);
 

@@ -167,14 +167,23 @@ static struct table read_store(const char *path, time_t *time) {
 
 /* ---- The plan. */
 
-/* Return the items that are alive, and that a scope has, unless it is null. */
-static struct table select_items(struct table items, const struct table *scope,
-                                 time_t time) {
-    struct table selected = {};
+static struct table select_alive(struct table items, time_t time) {
+    struct table alive = {};
 
     FOR_EACH(struct item, item, items)
-        if (!has_expired(item, time) &&
-            (!scope || table_find(*scope, item->name)))
+        if (!has_expired(item, time))
+            table_add(&alive, item);
+    return alive;
+}
+
+/* An undo and -key change only the keys that they have chosen. */
+static struct table select_chosen(struct table items, struct table chosen) {
+    struct table selected = {};
+
+    if (options.mode != UNDO && !options.is_one_key)
+        return items;
+    FOR_EACH(struct item, item, items)
+        if (table_find(chosen, item->name) != nullptr)
             table_add(&selected, item);
     return selected;
 }
@@ -207,9 +216,13 @@ static bool has_whole_file(struct table backup, const char *place) {
     return true;
 }
 
-/* A plain key and the list of a large file are two forms of one file, and the
- * plain key comes first. So the store does not miss a plain key whose file has
- * become large. And a plain key must go if the backup has its file as large. */
+/* Compare the keys that are alive in the backup and in the store. `wanted` and
+ * `found` are the parts of those two that we may change.
+ *
+ * A plain key and the list of a large file are two forms of one file, and the
+ * plain key hides the list. So -missing does not restore a plain key if the
+ * store has that file as a large one. And if the backup has the large form, the
+ * store's plain key must go. */
 static struct plan make_plan(struct table backup, struct table wanted,
                              struct table store, struct table found) {
     bool deletes = options.mode == EXACT || options.mode == UNDO;
@@ -235,6 +248,11 @@ static struct plan make_plan(struct table backup, struct table wanted,
             table_add(&plan.deleted, item);
     }
     return plan;
+}
+
+static bool changes_nothing(const struct plan *plan) {
+    return plan->added.count == 0 && plan->overwritten.count == 0 &&
+           plan->deleted.count == 0 && plan->hiding.count == 0;
 }
 
 static void print_names(FILE *out, const char *start, struct table items) {
@@ -379,9 +397,7 @@ static void write_store(const struct plan *plan, const char *backup_path) {
         table_add(&items, item);
     FOR_EACH(struct item, item, plan->overwritten)
         table_add(&items, item);
-    if (items.count > 1)
-        qsort((void *)items.items, items.count, sizeof(void *),
-              compare_offsets);
+    table_sort_by(items, compare_offsets);
 
     delete_items(plan->deleted);
     for (size_t done = 0; done < items.count;) {
@@ -437,19 +453,15 @@ static void restore(const char *path, const char *partial,
     }
     struct table store = read_store(
         path_join(options.is_dry ? scratch : partial, "export"), &time);
-    backup = select_items(backup, nullptr, time);
+    backup = select_alive(backup, time);
     check_has_keys(backup, path);
 
-    const struct table *scope =
-        options.mode == UNDO || options.is_one_key ? &chosen : nullptr;
-    struct plan plan = make_plan(backup, select_items(backup, scope, 0), store,
-                                 select_items(store, scope, 0));
+    struct plan plan = make_plan(backup, select_chosen(backup, chosen), store,
+                                 select_chosen(store, chosen));
     print_plan(&plan, store);
     if (options.is_dry)
         return;
-    if (plan.added.count + plan.overwritten.count + plan.deleted.count +
-            plan.hiding.count >
-        0) {
+    if (!changes_nothing(&plan)) {
         save(&plan, partial, program);
         outcome =
             format("the %s is unfinished, so repeat it or undo it: ", task());

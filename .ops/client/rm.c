@@ -39,27 +39,29 @@ static void delete_files_of_tree(struct place *place) {
     place->listing = nullptr; /* The sweep needs a new one. */
 }
 
-static void report_nothing(void) {
-    if (has_keys_below(name))
-        die("%s is a folder, and not one tree or file; estoraje-files ls shows "
-            "those that it has",
-            url_show(name));
-    printf("nothing is stored at %s\n", url_show(name));
+static void delete_all(struct place *place) {
+    old_delete(&place->old);
+    if (place->list.type == TREE)
+        delete_files_of_tree(place);
+    if (list_is_ours(&place->list))
+        delete_key(format("%s/", name));
+    if (place->has_plain_key && !place_has_tree(place))
+        delete_key(name);
+    sweep(place, &(struct list){});
 }
 
-/* A proxy that merges slashes would spoil our lock. We can still delete a plain
- * key through it, just as curl would. */
-static struct place *lock_and_inspect(void) {
-    bool can_lock = !proxy_merges_slashes();
+static void report(const struct place *place) {
+    bool is_tree = place_has_tree(place);
 
-    if (can_lock)
-        lock_for_rm(name, check_unchanged);
-
-    struct place *place = place_request(name);
-    place_receive_for_writing(place);
-    if (!can_lock && !place_is_plain(place))
-        check_slashes();
-    return place;
+    progress_clear();
+    printf("removed the %s %s\n", is_tree ? "tree" : "file", url_show(name));
+    if (is_tree && place->list.problem != nullptr && has_keys_below(name))
+        warn("its list was damaged, so some keys below %s/ stay, which may "
+             "have been its files",
+             url_show(name));
+    if (is_tree && place->has_plain_key)
+        warn("the plain key %s was not a part of it, and stays",
+             url_show(name));
 }
 
 void rm(const char *place_name) {
@@ -67,25 +69,26 @@ void rm(const char *place_name) {
     first_plain = http_head(name);
     first_list = http_head(format("%s/", name));
 
-    struct place *place = lock_and_inspect();
-    bool is_tree = place_has_tree(place);
+    /* A proxy that merges slashes would spoil our lock. We can still delete a
+     * plain key through it, just as curl would. */
+    bool can_lock = !proxy_merges_slashes();
+    if (can_lock)
+        lock_for_rm(name, check_unchanged);
+
+    struct place *place = place_request(name);
+    place_receive_for_writing(place);
     if (place_is_plain(place) && !place->has_plain_key) {
-        report_nothing();
+        refuse_folder(name);
+        printf("nothing is stored at %s\n", url_show(name));
         return;
     }
-
-    old_delete(&place->old);
-    if (place->list.type == TREE)
-        delete_files_of_tree(place);
-    if (list_is_ours(&place->list))
-        delete_key(format("%s/", name));
-    if (place->has_plain_key && !is_tree)
-        delete_key(name);
-    sweep(place, &(struct list){});
-
-    progress_clear();
-    printf("removed the %s %s\n", is_tree ? "tree" : "file", url_show(name));
-    if (place->has_plain_key && is_tree)
-        warn("the plain key %s was not a part of it, and stays",
-             url_show(name));
+    if (can_lock) {
+        delete_all(place);
+    } else {
+        if (!place_is_plain(place))
+            check_slashes();
+        http_delete(name);
+        http_finish();
+    }
+    report(place);
 }

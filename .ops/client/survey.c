@@ -1,5 +1,5 @@
 /*
- * survey.c - Find the trees and large files among many keys, and print them.
+ * survey.c - Find the trees and large files among many keys.
  *
  * A store may have millions of keys, and other programs may have many that look
  * like lists. So we keep only the places that may be ours, peek at their lists,
@@ -152,6 +152,8 @@ static void describe(struct thing *thing, struct place *place) {
     else
         describe_remains(thing, place);
 
+    thing->is_hidden = thing->is_tree && place->has_plain_key;
+
     /* A small file is whole, whatever is left below its key. */
     if (!thing->is_tree && place->has_plain_key) {
         const char *length = http_header(place->plain, "Content-Length");
@@ -161,7 +163,7 @@ static void describe(struct thing *thing, struct place *place) {
         thing->is_complete = true;
     }
     FOR_EACH(struct key, key, place->own_keys)
-        if (lock_is_for_put(key->name))
+        if (lock_is_for_put(key))
             thing->is_being_put = true;
 }
 
@@ -212,48 +214,4 @@ struct table survey(const char *folder, struct request *listing,
         if (thing->exists && !is_part_of_a_tree(thing, things))
             table_add(&result, thing);
     return result;
-}
-
-/* ---- estoraje-files ls. */
-
-static int compare_times(const void *a, const void *b) {
-    const struct thing *x = *(void *const *)a, *y = *(void *const *)b;
-
-    if (x->time == y->time)
-        return strcmp(x->name, y->name);
-    return x->time < y->time ? -1 : 1;
-}
-
-static const char *state_of(const struct thing *thing) {
-    if (!thing->is_complete)
-        return "unfinished";
-    return thing->is_being_put && !thing->is_tree ? "replacing" : "complete";
-}
-
-void ls(const char *folder) {
-    struct table things =
-        survey(folder, http_list(path_join(folder, "")), true);
-    const char *later = nullptr;
-
-    if (things.count > 1)
-        qsort((void *)things.items, things.count, sizeof(void *),
-              compare_times);
-    progress_clear();
-    FOR_EACH(struct thing, thing, things) {
-        time_t seconds = (time_t)thing->time;
-        char stamp[32];
-
-        if (thing->is_damaged)
-            warn("the list %s/ is damaged", url_show(thing->name));
-        if (thing->is_later) {
-            later = thing->name;
-            continue;
-        }
-        strftime(stamp, sizeof stamp, "%FT%TZ", gmtime(&seconds));
-        printf("%s\t%" PRIu64 "\t%s\t%s\t%s\n", stamp, thing->bytes,
-               thing->is_tree ? "tree" : "file", state_of(thing),
-               url_show(thing->name));
-    }
-    if (later != nullptr)
-        die("the list %s/ " LATER, url_show(later));
 }

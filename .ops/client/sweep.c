@@ -1,10 +1,10 @@
 /*
  * sweep.c - Delete what earlier commands have left at a place.
  *
- * A piece is ours by the shape of its key. The file of a tree has an ordinary
- * key, which another program may have stored. It counts as ours only if a claim
- * names it, and it has that size and sum. The claim is deleted after its files,
- * so a sweep can be repeated.
+ * A piece or a claim is ours by the shape of its key. The file of a tree has an
+ * ordinary key, which another program may have stored. It counts as ours only
+ * if a claim names it, and it has that size and sum. The claim is deleted after
+ * its files, so a sweep can be repeated.
  */
 #include "files.h"
 
@@ -20,8 +20,7 @@ struct table claims_read(const char *place, struct table own_keys) {
 
         if (claim->list.is_later)
             die("the claim %s %s", url_show(claim->name), claim->list.problem);
-        if (claim->list.type == TREE)
-            table_add(&claims, claim);
+        table_add(&claims, claim);
     }
     return claims;
 }
@@ -99,9 +98,8 @@ static void sweep_claims(struct place *place, const struct list *kept,
     delete_keys(claims);
 }
 
-/* We have inspected the place under the lock. Since then, only commands with
- * our own goal have stored anything, so all that we may delete was there
- * already. */
+/* We delete only pieces and claims that our inspection of the place has found.
+ * So whatever a command with the same goal has stored since then stays. */
 void sweep(struct place *place, const struct list *kept) {
     struct table kept_parts = list_parts(kept), pieces = {};
 

@@ -3,7 +3,7 @@
  */
 #include "files.h"
 
-#include <strings.h>
+#include <ctype.h>
 
 /* Debian, RHEL and Alpine have the first, a Mac the second, and FreeBSD the
  * third. */
@@ -17,28 +17,39 @@ struct extension {
     const char *name, *type;
 };
 
-static struct table extensions;
+static char *in_lower_case(const char *text) {
+    char *copy = format("%s", text);
 
-static void extensions_load(void) {
-    size_t i = 0;
+    for (char *at = copy; *at != '\0'; at++)
+        *at = (char)tolower((unsigned char)*at);
+    return copy;
+}
 
-    table_add(&extensions, NEW(struct extension, "log", "text/plain"));
-    while (i < COUNT(TABLES) && access(TABLES[i], R_OK) != 0)
-        i++;
-    if (i == COUNT(TABLES)) {
-        warn("%s is missing, so new files get no types; install media-types, "
-             "or mailcap",
-             TABLES[0]);
-        return;
-    }
+/* Return the lines of the first table that exists. */
+static struct table read_lines(void) {
+    for (size_t i = 0; i < COUNT(TABLES); i++)
+        if (access(TABLES[i], R_OK) == 0)
+            return split(file_text(TABLES[i]).data, '\n');
+    warn("%s is missing, so new files get no types; install media-types, or "
+         "mailcap",
+         TABLES[0]);
+    return (struct table){};
+}
 
-    struct table lines = split(file_text(TABLES[i]).data, '\n');
-    FOR_EACH(char, line, lines) {
-        char *type = line[0] != '#' ? strtok(line, " \t\r") : nullptr, *name;
+/* The first line with an extension counts, so we add the lines backwards. */
+static struct table read_extensions(void) {
+    struct table lines = read_lines(), extensions = {};
+
+    for (size_t i = lines.count; i > 0; i--) {
+        char *line = lines.items[i - 1], *name;
+        char *type = line[0] != '#' ? strtok(line, " \t\r") : nullptr;
 
         while (type != nullptr && (name = strtok(nullptr, " \t\r")) != nullptr)
-            table_add(&extensions, NEW(struct extension, name, type));
+            table_add(&extensions,
+                      NEW(struct extension, in_lower_case(name), type));
     }
+    table_add(&extensions, NEW(struct extension, "log", "text/plain"));
+    return table_sorted(extensions);
 }
 
 /* This follows RFC 3629, which has no long forms and no surrogates. */
@@ -66,25 +77,14 @@ static bool is_utf8(struct bytes text) {
     return true;
 }
 
-/* The first line with an extension counts. A tree has few different ones, and
- * the table has over a thousand, so we remember what we have looked up. */
 static const char *look_up(const char *name) {
-    static struct table seen;
-    const char *type = "";
+    static struct table extensions;
 
-    FOR_EACH(struct extension, known, seen)
-        if (equals(known->name, name))
-            return known->type;
     if (extensions.count == 0)
-        extensions_load();
-    for (size_t i = 0; i < extensions.count && type[0] == '\0'; i++) {
-        const struct extension *e = extensions.items[i];
+        extensions = read_extensions();
 
-        type = strcasecmp(e->name, name) == 0 ? e->type : "";
-    }
-    if (type[0] != '\0')
-        table_add(&seen, NEW(struct extension, name, type));
-    return type;
+    const struct extension *found = table_find(extensions, in_lower_case(name));
+    return found != nullptr ? found->type : "";
 }
 
 /* Text that is not UTF-8 gets no charset, so that a page can name its own. */

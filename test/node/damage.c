@@ -169,6 +169,14 @@ TEST_CASE(both_refuse_the_records_that_no_put_could_make) {
     }
 }
 
+TEST_CASE(both_take_the_last_of_two_records_with_one_key) {
+    char *records[] = {record_of("key ", "1"), record_of("key ", "2")};
+    char *file = export_of(records, COUNT(records));
+
+    nodes_start();
+    expect_same_records(file, strlen(file) - 1);
+}
+
 /* The inner export is a stored backup. Its key must not pass for a real one. */
 TEST_CASE(both_skip_a_damaged_value_that_is_an_export) {
     char *inner = export_of((char *[]){record_of("inner ", "1")}, 1);

@@ -352,7 +352,7 @@ succeeds put large image
 run prints '' curl -s $node/image
 fetches image large
 run curl -f -T small $node/image
-fetches image small
+for key in image image/; do fetches $key small; done
 run prints '6 file complete image' listed ''
 succeeds put small image
 has_only image
@@ -577,6 +577,41 @@ store builds/app/latest=99
 run sh -c '! keep=0 days=0 sh -c "$0"' "$prune"
 run prints '1%2B1 image 12' list_builds
 
+begin "get trusts no file below a damaged list, and rm says that such files stay"
+succeeds put one tree
+curl -s $node/tree/ | head -n 2 >/run/list && run curl -f --data-binary @/run/list $node/tree/
+is_refused 1 'the list of .*tree is cut off' get tree/a new
+is_refused 1 'the list of .*tree is cut off' put one tree
+store "$(list_keys tree//tree-)=damaged"
+succeeds remove tree
+run grep 'keys below .*tree/ stay' /run/said
+has_only 'tree/a tree/sub/b'
+
+begin "A plain key comes before a tree and its folders, and ls says that it hides the tree"
+succeeds put one tree
+run curl -f -T small $node/tree/sub -T small $node/tree
+for key in tree tree/sub; do fetches $key small; done
+succeeds estoraje-files ls $node
+run grep 'plain key .*/tree hides' /run/said
+
+begin "A put keeps the whole previous version in place of a broken one, and clears a restored claim"
+succeeds put large image
+whole=$(list_keys image//file | head -n 1)
+succeeds put larger image
+delete_keys "$(curl -s $node/image/ | sed -n 's,^file .* /,image//,p')/0000"
+store "image//tree-$(printf %032d 0)=estoraje tree 1" image//lock-db-primary=1
+run prints '16777217 file unfinished image' listed ''
+cat large small >third && succeeds put third image
+fetches "${whole%/0000}" large
+run prints '' list_keys image//tree
+run prints '16777223 file complete image' listed ''
+rm third
+
+begin "Nothing overwrites the list of an old file"
+put_old_file large old
+is_refused 1 'inside the file' put small old/checksum
+is_refused 1 'inside the file' remove old/checksum
+
 begin "A damaged list neither stops ls nor rm, and one of a later version hides no other"
 succeeds put two lists/good
 store "lists/huge/=estoraje tree 1 2 1.0
@@ -602,7 +637,7 @@ run curl -f --data-binary @/run/foreign "$node/{page/,page.sha256,page/checksum}
 succeeds put two many/0
 curl -s $node/many/0/ >/run/list
 run curl -f --data-binary @/run/list "$node/many/[1-150]/" -: -f --data-binary @two/a "$node/many/[1-150]/a"
-wrap_curl 'printf "%s\n" "$config" | awk "/^globoff/ { range = 0 } /Range/ { range = 1 } /^url.*0\/page/ && !range" >>/run/whole'
+wrap_curl 'printf "%s\n" "$config" | awk "/^globoff/ { range = 0 } /Range|^head$/ { range = 1 } /^url.*0\/page/ && !range" >>/run/whole'
 succeeds estoraje-files ls $node
 run prints 151 grep -c complete /run/said
 run prints '' cat /run/whole

@@ -117,9 +117,10 @@ done
 start_proxy 'http-request set-header TTL 604800
     http-request set-var(txn.is_old) bool(true) if { path_end 0123456789abcdef }
     http-response set-header ETag "\"0000000000000001-0\"" if { var(txn.is_old) -m found }'
+store old//lock-db-0123456789abcdef=
 succeeds estoraje-files put one $proxy/old
 run sh -c '! grep waiting /run/said'
-run prints 0 count_locks
+run prints old//lock-db-0123456789abcdef list_keys old//lock
 
 # With this speed, a minute takes two seconds.
 begin "A slow put renews its lock each minute, and aborts if it has not done so for four"
@@ -171,6 +172,13 @@ curl -s $node/build/ >/run/list && run curl -f --data-binary @/run/list $node/bu
 expire_locks
 wait $waiter && fail 'rm has gone on after a put'
 fetches build one
+
+step "A jump of its own clock does not make it take a lock for old"
+store build//lock-small-0123456789abcdef= && wrap_curl :
+waits_for 'a put at .*/build' env CLOCK_RUSH=700 estoraje-files rm $proxy/build
+eventually sh -c '[ "$(grep -c "^HEAD build//lock" /run/calls)" -gt 3 ]'
+kill $waiter && wait $waiter
+run prints 1 count_locks
 
 step "Without a lock of its own, it gives up waiting for one that stays the same for ten minutes"
 store build//lock-small-0123456789abcdef=

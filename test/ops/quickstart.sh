@@ -47,7 +47,7 @@ run make CC=missing -n clean
 step "The Dockerfile copies all that the build needs"
 mkdir -p /run/src/.ops
 run sh -ec "$(sed -n 's,^COPY \([^-].*\) /src/,cp \1 /run/src/,p' .ops/Dockerfile)"
-run make -n -C /run/src
+run make -n -C /run/src estoraje
 
 # page_shows PATTERN: Chromium runs the ring page's script for a second.
 page_shows() {

@@ -7,6 +7,7 @@
  *     SPEED=N            the clocks run N times as fast, and pauses too
  *     PAUSES=none        pauses end at once
  *     CLOCK_SHIFT=N      the time of day is N seconds ahead, or behind
+ *     CLOCK_RUSH=N       it also gains N seconds whenever it is read
  *     DAY_FILE=PATH      time() is 04:30 on that file's day of January 2030
  *     FAILING_SYNC=KIND  fsync() fails for each "file" or each "directory"
  *     NO_LINKS=1         link() fails, as on FAT
@@ -68,11 +69,12 @@ static int64_t ns_from(struct timespec time) {
 }
 
 int clock_gettime(clockid_t id, struct timespec *now) {
-    static int64_t first_ns;
+    static int64_t first_ns, readings;
     int result = REAL(clock_gettime)(id, now);
 
     if (id == CLOCK_REALTIME)
-        now->tv_sec += number("CLOCK_SHIFT");
+        now->tv_sec +=
+            number("CLOCK_SHIFT") + readings++ * number("CLOCK_RUSH");
     if (id != CLOCK_MONOTONIC || number("SPEED") == 0)
         return result;
     if (first_ns == 0)
