@@ -51,7 +51,7 @@ static void run_put(const char *path, const char *url) {
         misuse("the URL of put cannot have . or .. as a step of its path");
     if (stat(path, &facts) != 0 ||
         !(S_ISDIR(facts.st_mode) || S_ISREG(facts.st_mode)))
-        die("%s is neither a file nor a directory", path);
+        die("%s is missing, or is neither a file nor a directory", path);
 
     if (S_ISDIR(facts.st_mode))
         key = path_trim(key);

@@ -43,7 +43,8 @@ static struct {
 /* What we keep of a record. */
 struct item {
     const char *name;
-    uint64_t offset, bytes, value_bytes;
+    uint64_t offset;
+    size_t bytes, value_bytes;
     uint64_t content_hash; /* Of its type and its value, in a dry run. */
     uint32_t checksum, expiry;
     bool is_list;
@@ -145,7 +146,7 @@ static time_t time_of(struct request *r) {
 }
 
 static bool has_expired(const struct item *item, time_t time) {
-    return item->expiry != 0 && item->expiry <= time;
+    return item->expiry != 0 && item->expiry <= (int64_t)time;
 }
 
 /* Export the present keys into a file, and return them, and the store's
@@ -357,7 +358,7 @@ static struct table copy_records(const char *from, struct table items,
     export_end(&export, out);
     file_close(out, to);
     fclose(in);
-    return table_range(items, 0, export.count);
+    return table_range(items, 0, (size_t)export.count);
 }
 
 /* Import some records, and return those that have expired by the end of that.

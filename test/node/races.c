@@ -407,7 +407,7 @@ TEST_CASE(commands_keep_the_invariants_in_any_order) {
 TEST_CASE(seeds_find_the_loss_that_the_lock_prevents) {
     const char *problem = nullptr;
 
-    prepare("s/^    acquire();//");
+    prepare("s/^    acquire();/lock.is_held = true;/");
     for (unsigned seed = 1; seed <= 100 && problem == nullptr; seed++) {
         problem = run("LsM", seed, false);
         print_message("Seed %u: %s.\n", seed,

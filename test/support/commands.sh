@@ -190,7 +190,7 @@ begin() {
     step "$1"
     mend_curl
     stop_proxy
-    delete_keys
+    delete_keys ''
 }
 
 # Create two large files, a small one, and two trees.
