@@ -10,7 +10,7 @@ static const struct batch old_keys = {"/old/", 100, 100};
  * instead of stopping. No node may lose a log, which would change the view. */
 TEST_CASE(cluster_is_upgraded_one_node_at_a_time_without_an_error) {
     const char *const others[] = {"bc", "ac", "ab"};
-    char *old_prefix = old_server(VERSION_6_2);
+    char *old_prefix = old_server(VERSION_6_3);
 
     cluster_create();
     a->prefix = b->prefix = c->prefix = old_prefix;
@@ -37,7 +37,7 @@ TEST_CASE(cluster_is_upgraded_one_node_at_a_time_without_an_error) {
 
 TEST_CASE(cluster_goes_back_one_node_at_a_time_without_an_error) {
     const char *const others[] = {"bc", "ac", "ab"};
-    char *old_prefix = old_server(VERSION_6_2);
+    char *old_prefix = old_server(VERSION_6_3);
 
     cluster_start("abc");
     batch_put(a, old_keys);
@@ -51,7 +51,7 @@ TEST_CASE(cluster_goes_back_one_node_at_a_time_without_an_error) {
         load_progress();
         node->prefix = old_prefix;
         cluster_add(node->name);
-        assert_int_equal(node_logged(node, "estoraje 6.2"), 1);
+        assert_int_equal(node_logged(node, "estoraje 6.3"), 1);
         load_finish();
         batch_expect(node, old_keys);
     }

@@ -299,6 +299,10 @@ static void expect_whole_directories_with_journals_of(const char *commit) {
     expect_whole_directory(node, old_prefix, node_cut_power, "");
 }
 
+TEST_CASE(directories_of_version_6_3_open_whole) {
+    expect_whole_directories_with_journals_of(VERSION_6_3);
+}
+
 TEST_CASE(directories_of_version_6_2_open_whole) {
     expect_whole_directories_with_journals_of(VERSION_6_2);
 }
@@ -309,6 +313,11 @@ TEST_CASE(directories_of_version_6_1_open_whole) {
 
 TEST_CASE(directories_of_version_6_0_open_whole) {
     expect_whole_directories_with_journals_of(VERSION_6_0);
+}
+
+TEST_CASE(version_6_3_opens_a_directory_after_a_stop) {
+    expect_whole_directory(node_new("a"), "", node_stop,
+                           old_server(VERSION_6_3));
 }
 
 TEST_CASE(version_6_2_opens_a_directory_after_a_stop) {

@@ -410,7 +410,8 @@ void expect_refused_start(struct node *node, const char *reason) {
 }
 
 char *old_server(const char *commit) {
-    const char *standard = strcmp(commit, VERSION_6_2) == 0 ? "c23" : "c11";
+    bool is_c23 = strstr(VERSION_6_2 " " VERSION_6_3, commit) != nullptr;
+    const char *standard = is_c23 ? "c23" : "c11";
 
     if (shell("git -C '%s' archive %s >old.tar 2>git.log", checkout, commit) !=
         0)

@@ -227,8 +227,9 @@ void node_restart(struct node *node);
  * must leave its directory as it is. */
 void expect_refused_start(struct node *node, const char *reason);
 
-/* A node works beside 6.2. It opens the directories of all versions from 5.0,
+/* A node works beside 6.3. It opens the directories of all versions from 5.0,
  * of which 5.10 is the last that needs a migration. */
+#define VERSION_6_3  "adc7c03"
 #define VERSION_6_2  "9787d04"
 #define VERSION_6_1  "2879b5c"
 #define VERSION_6_0  "cfca4fb"
