@@ -2,6 +2,8 @@ on:
   push:
   pull_request:
   schedule: [{ cron: '17 3 * * 1' }]
+permissions:
+  contents: read
 jobs:
   checks:
     strategy:
@@ -29,6 +31,7 @@ jobs:
   # The archives stay with the run of the workflow. Nothing is published.
   package:
     if: github.ref_type == 'tag'
+    needs: checks
     strategy:
       matrix:
         runner: [ubuntu-latest, ubuntu-24.04-arm]
