@@ -45,7 +45,7 @@ measure_idle() {
     read_hot "$server"
     has_crowd "$CROWD" || fail "$store has closed idle connections"
     kill_process crowd
-    record "share of its rate that a load of $1 keeps beside $CROWD idle clients" \
+    record "rate with $CROWD idle clients ÷ rate without them, $1 busy" \
         "$store" "$(calculate "$rate / $rate_alone")"
 }
 

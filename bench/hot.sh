@@ -57,15 +57,15 @@ read_hot() {
     wait_for are_idle
 }
 
-# examine NODE COLUMN: Record the node's errors and its peak memory, and compare
-# every byte of its values. A read that waits gets its 503 only after five seconds,
+# examine NODE [WORDS]: Add the node's errors and its peak memory to the row, and compare
+# every byte of its values. A read that waits gets its 503 only after three seconds,
 # so the errors need a run that is longer than those of the pairs.
 examine() {
     status_directory=/proc/$(pid "server$1")
     echo 5 >"$status_directory/clear_refs" # The peak starts again from the present size.
     read_hot "$1" 7
-    record "errors, $label" "$2" "$(awk '{ sum += $1 } END { print sum }' "$dir/errors.$1")"
-    record "peak memory in MiB, $label" "$2" \
+    record "reads/s, $label" "Errors${2-}" "$(awk '{ sum += $1 } END { print sum }' "$dir/errors.$1")"
+    record "reads/s, $label" "Peak MiB${2-}" \
         "$(awk '/^VmHWM/ { print $2 / 1024 }' "$status_directory/status")"
 
     served=$(http "$(url "$1")/bench-[00000001-$keys]" | cksum)
@@ -115,7 +115,7 @@ case_hot() {
         prepare_load "$kind"
         start_nginx
         compare "reads/s, $label" hot "$clients" estoraje nginx
-        examine 1 estoraje
+        examine 1
     done
 }
 
@@ -204,12 +204,12 @@ measure_slow_clients() {
     done
     rm "$dir"/slow*.pid
 
-    column='without a copy'
+    row="$label at 2 MB/s"
     complete=$(cat "$dir"/slow*.out | grep -cx "200 $value_bytes") || true
-    record "errors, $label at 2 MB/s" "$column" $((clients - complete))
-    record 'errors of other keys meanwhile' "$column" "$(cat "$dir"/probes.* | grep -cv '^200 ')"
-    record 'longest read of 1 KiB meanwhile in ms' "$column" "$(longest_ms "$dir/probes.small")"
-    record 'longest read of 1 MiB meanwhile in ms' "$column" "$(longest_ms "$dir/probes.large")"
+    record "$row" Errors $((clients - complete))
+    record "$row" 'Errors of other keys' "$(cat "$dir"/probes.* | grep -cv '^200 ')"
+    record "$row" 'Longest read of 1 KiB in ms' "$(longest_ms "$dir/probes.small")"
+    record "$row" 'Longest read of 1 MiB in ms' "$(longest_ms "$dir/probes.large")"
 }
 
 # The slow clients, HEAD and the 304 get the value of the last load.
@@ -221,9 +221,10 @@ case_remote() {
         prepare_load "$kind"
         [ "$keys" = 1 ] || fail "the case remote reads one key, but $kind asks for $keys"
         compare "reads/s, $label" hot "$clients" without_a_copy with_a_copy
-        examine "$remote" 'without a copy'
-        examine "$replica" 'with a copy'
+        examine "$remote" ' without a copy'
+        examine "$replica" ' with a copy'
     done
+    end_table
 
     hot_url=$(url "$remote")/bench-00000001
     small_url=$(store_other_key "$KIB")

@@ -22,7 +22,7 @@ run sh -c '! grep -lx nginx /proc/[0-9]*/comm'
 # With one pair, a row's ratio must follow from its two figures, but for rounding.
 step "A ratio is above 1 if estoraje has the higher rate, or the lower latency"
 cat >/run/ratios.awk <<'AWK'
-$5 + 0 > 0 {
+$4 + 0 > 0 && $5 + 0 > 0 {
     expected = $2 ~ / in ms/ ? $4 / $3 : $3 / $4
     if ($5 > 0.95 * expected && $5 < 1.05 * expected) right++
 }
@@ -30,27 +30,32 @@ END { print right }
 AWK
 run prints 24 awk -F '|' -f /run/ratios.awk /run/table
 
-# cell ROW: Print the first figure of that row in /run/table.
-cell() { grep -F "$1 |" /run/table | cut -d '|' -f 3 | tr -d ' '; }
+# cell ROW COLUMN: Print a figure of /run/table.
+cell() {
+    awk -F ' *[|] *' -v row="$1 |" -v column="$2" '
+        /^. Median/ { for (i = 3; i < NF; i++) if ($i == column) found = i }
+        index($0, row) && found { print $found; exit }' /run/table
+}
 
-# is_between LOW HIGH ROW
+# is_between LOW HIGH ROW [COLUMN]
 is_between() {
-    awk -v figure="$(cell "$3")" "BEGIN { exit !(figure != \"\" && figure >= $1 && figure <= $2) }" ||
-        fail "the row '$3' has '$(cell "$3")', which is not between $1 and $2"
+    figure=$(cell "$3" "${4-estoraje}")
+    awk -v figure="$figure" "BEGIN { exit !(figure != \"\" && figure >= $1 && figure <= $2) }" ||
+        fail "the row '$3' has '$figure', which is not between $1 and $2"
 }
 
 step "The rows of hot values have figures that are possible"
 is_between 1 10000 '1 node: reads/s, 1 × 16 MiB, 200 clients'
-is_between 16 1200 '1 node: peak memory in MiB, 1 × 16 MiB, 200 clients'
-is_between 16 1200 '5 nodes: peak memory in MiB, 1 × 16 MiB, 200 clients'
-is_between 0 0 '1 node: errors, 1 × 1 MiB, 8 clients'
-is_between 0 0 '5 nodes: errors, 1 × 1 KiB, 60 clients'
-is_between 0 200 '5 nodes: errors, 1 × 16 MiB, 200 clients at 2 MB/s'
-is_between 0.01 6000 '5 nodes: longest read of 1 KiB meanwhile in ms'
-is_between 0.01 6000 '5 nodes: longest read of 1 MiB meanwhile in ms'
+is_between 16 1200 '1 node: reads/s, 1 × 16 MiB, 200 clients' 'Peak MiB'
+is_between 16 1200 '5 nodes: reads/s, 1 × 16 MiB, 200 clients' 'Peak MiB without a copy'
+is_between 0 0 '1 node: reads/s, 1 × 1 MiB, 8 clients' Errors
+is_between 0 0 '5 nodes: reads/s, 1 × 1 KiB, 60 clients' 'Errors without a copy'
+is_between 0 200 '5 nodes: 1 × 16 MiB, 200 clients at 2 MB/s' Errors
+is_between 0.01 6000 '200 clients at 2 MB/s' 'Longest read of 1 KiB in ms'
+is_between 0.01 6000 '200 clients at 2 MB/s' 'Longest read of 1 MiB in ms'
 
 step "So have the rows of the crowd"
-is_between 0.01 100 'a load of 1 keeps beside 400 idle clients'
+is_between 0.01 100 'rate without them, 1 busy'
 is_between 0.001 1000 'median in ms, 400 clients that read every 1 s'
 is_between 0.1 200 '% of a core, 400 clients that read every 1 s'
 is_between 100 10000000 'reads/s, 200 busy clients'
@@ -71,15 +76,15 @@ step "READS chooses a load, whose columns are for a node without a copy and one 
 run sh -c 'make -s bench CASES=remote READS=101/300K >/run/table'
 run grep -F '| without a copy | with a copy |' /run/table
 run prints '0 1 0 1' sh -c "cut -d ' ' -f 2 /run/loaded | xargs"
-is_between 0 0 '5 nodes: errors, 1 × 300 KiB, 101 clients at 2 MB/s'
-is_between 0 0 '5 nodes: errors of other keys meanwhile'
-is_between 0.01 100 '5 nodes: 304 on 300 KiB without a copy in ms'
+is_between 0 0 '5 nodes: 1 × 300 KiB, 101 clients at 2 MB/s' Errors
+is_between 0 0 '101 clients at 2 MB/s' 'Errors of other keys'
+is_between 0.01 100 '5 nodes: 304 on 300 KiB without a copy in ms' 'this request'
 run sh -c 'make bench CASES=hot READS=8x1M 2>&1 | grep "must be CLIENTS/SIZE"'
 
 step "Failed reads are counted, and a wrong value ends the benchmark"
 run sh -c '! LOSE_KEY=1 make -s bench CASES=hot READS=3/100 >/run/log 2>&1'
 run grep 'reads/s, 1 × 100 bytes, 3 clients: estoraje: 0$' /run/log
-run grep 'errors, 1 × 100 bytes, 3 clients: estoraje: [1-9]' /run/log
+run grep 'reads/s, 1 × 100 bytes, 3 clients: Errors: [1-9]' /run/log
 run grep 'node 1 has sent wrong values' /run/log
 rm /run/bin/wrk
 
