@@ -173,7 +173,7 @@ OPS_TARGETS := $(patsubst test/ops/%.sh,test-%,$(wildcard test/ops/*.sh))
 
 # The benchmark and the quick start take longest, so they start first.
 test-ops: test-bench test-quickstart $(OPS_TARGETS) ## Try the README and the guide (or one suite: make test-backup)
-test-files test-locks test-restore test-faults test-versions: $(CHECKED_COMMANDS)
+test-files test-locks test-restore test-faults test-versions test-recipes: $(CHECKED_COMMANDS)
 $(OPS_TARGETS): test-%: plain-server $(COMMANDS) build/command-faults.so
 	@test/ops/$*.sh
 .PHONY: test-ops $(OPS_TARGETS)

@@ -537,46 +537,6 @@ echo 'header = "Range: bytes=0-0"' >/run/.curlrc
 run env http_proxy=127.0.0.1:1 sh -ec "estoraje-files put one $node/direct; estoraje-files get $node/direct direct"
 : >/run/.curlrc
 
-begin "The recipe for CI publishes, fetches and runs a build"
-export builds=$node/builds/app
-mkdir -p dist/bin dist/lib && ln -s ../lib/main dist/bin/start
-publish() {
-    printf '#!/bin/sh\necho this is %s\n' "$1" >dist/lib/main && chmod +x dist/lib/main
-    run env build="$1" sh -c "$(recipe 'put dist "')"
-}
-list_builds() { estoraje-files ls $builds | sed 's,.*/,,' | xargs; }
-for build in 8 9 10 1+1; do publish $build; done
-run prints 'this is 1+1' sh -c "$(recipe app/bin/start)"
-is_refused 2 'is empty' sh -c "$(recipe 'put dist "')"
-
-# age BUILD DAYS
-age() {
-    curl -s "$builds/$1/" | sed "1s/[0-9.]*$/$(date -d "$2 days ago" +%s)/" >/run/list
-    run curl -f --data-binary @/run/list "$builds/$1/"
-}
-
-step "It keeps the last builds, the recent ones and the latest, and an unfinished one does not count"
-prune=$(recipe 'days ago')
-age 1+1 30 && age 8 20 && age 9 13
-before 'PUT builds/app/11/$' 'exit 1'
-fails 1 exited put dist builds/app/11
-run sh -c "$prune"
-run prints '1%2B1 8 9 10 11' list_builds
-run env keep=1 sh -c "$prune"
-run prints '1%2B1 9 10 11' list_builds
-run env keep=1 days=0 sh -c "$prune"
-run prints '1%2B1 10 11' list_builds
-
-step "It removes no file, and nothing at all if latest names no build"
-expire_locks
-succeeds put large builds/app/image
-run env keep=0 days=0 sh -c "$prune"
-run prints '1%2B1 image' list_builds
-publish 12
-store builds/app/latest=99
-run sh -c '! keep=0 days=0 sh -c "$0"' "$prune"
-run prints '1%2B1 image 12' list_builds
-
 begin "get trusts no file below a damaged list, and rm says that such files stay"
 succeeds put one tree
 curl -s $node/tree/ | head -n 2 >/run/list && run curl -f --data-binary @/run/list $node/tree/
@@ -642,26 +602,5 @@ succeeds estoraje-files ls $node
 run prints 151 grep -c complete /run/said
 run prints '' cat /run/whole
 run test "$(grep -cx curl /run/calls)" -le 10
-
-begin "The recipe for settings fetches only what has changed, and keeps its copy after a failure"
-poll=$(recipe etag-compare)
-polls() { run prints "$1" sh -c "$poll" && run prints "$2" cat settings && run prints 'settings settings.etag' echo settings*; }
-store settings=1 && polls changed 1 && polls '' 1
-store settings= && polls changed ''
-store settings=2 && polls changed 2
-rm settings && polls changed 2
-delete_keys settings && polls '' 2
-head -c 1M large >expected && run curl -f -T expected $node/settings
-for fault in 'ulimit -f 100' 'sync() { exit 137; }'; do
-    run sh -c '! sh -c "$0"' "$fault; $poll"
-    run prints 2 cat settings
-done
-run prints changed sh -c "$poll"
-run cmp expected settings
-rm expected settings*
-
-step "Each backup is a new file"
-run sh -ec "$(recipe 'estoraje-backup .'); $(recipe 'estoraje-backup .')"
-run prints 2 sh -c 'grep -al "^end of the export" estoraje-* | wc -l'
 
 step "All steps have passed"

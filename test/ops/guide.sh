@@ -133,12 +133,12 @@ run test -s "/run/package$(sed -n 's/^.Pa \(.*README.md\) .$/\1/p' /run/package/
 share=/run/package/usr/share/estoraje
 run grep -x 'ExecStart=/usr/bin/estoraje .*' $share/estoraje.service
 {
-    cat $share/README.md $share/RECIPES.md $share/CHANGELOG.md | grep -o ']([^#:)]*[#)]' | tr -d '](#)'
+    cat $share/*.md | grep -o ']([^#:)]*[#)]' | tr -d '](#)'
     cat $share/*.md | grep -o '/usr/share/estoraje/[a-z.-]*[a-z]' | cut -d / -f 5
 } | grep -vx estoraje-backup | sort -u >/run/named
 run grep -x haproxy.cfg /run/named
 while read -r name; do run test -e "$share/$name"; done </run/named
-run sh -c '! grep -a "\.ops/" /run/package/usr/bin/*'
+run sh -c '! grep -aP "\.ops/(?!client)" /run/package/usr/bin/*'
 
 step "All users can read what it installs, whatever the umask, and old directories keep their modes"
 run prints '' find /run/package/usr ! -perm -444 -o -type d ! -perm -111

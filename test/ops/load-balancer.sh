@@ -256,7 +256,7 @@ cp /run/d/etc/haproxy/estoraje.crt .
 run sh -c 'openssl x509 -in estoraje.crt -noout -text >/run/certificate'
 run prints CA:FALSE grep -oE 'CA:(TRUE|FALSE)' /run/certificate
 passwords=$(awk '$1 == "user" { print $2 "=" $4 }' /run/users)
-statuses=$(code 'try()' | awk '$1 == "try" { print $2, $2 }')
+statuses=$(code 'try()' | sed -n 's/^ *expected=\([0-9]*\).*/\1 \1/p')
 run prints "$statuses" sh -c "$passwords; $(code 'try()')"
 run prints "$statuses" paste_into_zsh "$passwords; $(code 'try()')"
 
@@ -290,6 +290,17 @@ as writer guess "$restore" >/run/refusal 2>&1 && fail 'a stranger can restore'
 run grep '401.*netrc' /run/refusal
 run as writer "${writer-}" "$restore | grep 'delete 1'"
 run prints 404 status 10.0.0.1:8000/key-added
+
+step "The recipes for polling, for deleting a prefix and for builds work there"
+secured() { sed "s,=localhost:8000,=https://$balancer,; s,=10.0.0.1:8000,=https://$balancer,"; }
+run curl -f -d 1 '10.0.0.1:8000/{settings,old/1,old/2}'
+run as reader "${reader-}" "$(recipe etag-compare | secured) | grep changed"
+run as writer "${writer-}" "prefix=old/; $(code list_keys | secured)"
+run prints 404 status 10.0.0.1:8000/old/1
+run as writer "${writer-}" "builds=https://$balancer/builds pointers=latest keep=0 days=0
+    mkdir dist && for build in 1 2; do echo \$build >dist/a && $(recipe 'put dist "') || exit; done
+    $(recipe 'days ago') && $(recipe 'mv -T') && grep 2 app/a"
+run prints 404 status 10.0.0.1:8000/builds/1/a
 
 step "Only a writer can store files there, and a reader can fetch them"
 mkdir -p /run/e/html/guide && echo home >/run/e/html/index.html && echo inner >/run/e/html/guide/index.html

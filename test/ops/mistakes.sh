@@ -13,11 +13,12 @@ snapshot() {
     for node in 10.0.0.1:8000 127.0.0.1:8199; do curl -s $node/_export | sort | cksum; done
 }
 
-# paste_fails MACHINE COMMANDS: They fail in each interactive shell, and change nothing.
+# paste_fails MACHINE COMMANDS: They fail in each interactive shell, and change nothing. The last of
+# them stands before ||, as in a script, where a shell would ignore `set -e`.
 paste_fails() {
     before=$(snapshot)
     for shell in 'bash -i' 'dash -i' 'zsh -fis +Z'; do
-        printf '%s\necho ended with $?\n' "$2" | enter "$1" "setsid -w $shell" >/run/pasted 2>&1
+        printf '%s || echo ended with $?\n' "$2" | enter "$1" "setsid -w $shell" >/run/pasted 2>&1
         run sh -c 'cat /run/pasted && grep -a "ended with [1-9]" /run/pasted'
     done
     run prints "$before" snapshot
@@ -28,6 +29,24 @@ awk '/^ *```sh/ { count = 0; first = ""; is_block = 1; next }
     /^ *```/ && is_block { if (count > 2 && first !~ /^ *(\(|for node in.*)$/) print FILENAME, first; is_block = 0 }
     is_block && count++ == 0 { first = $0 }' README.md .ops/*.md >/run/loose
 run prints '' cat /run/loose
+
+# We first take out quoted texts, and join continued lines. A line is in order if it ends the block
+# on a failure, cannot fail, or only begins or ends a loop.
+step "No line of such a block goes on after a failure, or relies on set -e"
+cat >/run/unguarded.awk <<'AWK'
+/^ *\($/ { block = ""; next }
+!/^ *\)$/ { block = block $0 "\n"; next }
+{
+    gsub(/"[^"]*"|'[^']*'/, "Q", block)
+    gsub(/\\\n/, "", block)
+    count = split(block, lines, "\n")
+    for (i = 1; i < count - 1; i++)
+        if (lines[i] !~ /(^|exit|exit 0|; }|do|done|esac|&)$/ &&
+            lines[i] !~ /^ *(trap |umask |: |[a-z]+=[^ (]*$|expected=[0-9]+ try )/)
+            print FILENAME ":" lines[i]
+}
+AWK
+run prints '' awk -f /run/unguarded.awk .ops/README.md .ops/RECIPES.md
 
 step "Setting a machine up"
 mkdir -p /run/d/etc/haproxy /run/a/var/tmp

@@ -59,12 +59,12 @@ page_shows() {
 # Leave out blanks, and the versions and checksums that differ from run to run.
 normalize() { sed -E 's/[0-9a-f]{8,}/HEX/g; s/[[:space:]]+$//; /^$/d' "$1"; }
 
-step "The README's examples, with variables that etcd would obey"
+step "The examples of the README and the reference, with variables that etcd would obey"
 export ETCD_NAME=other ETCD_DATA_DIR=/run/other ETCD_INITIAL_CLUSTER_STATE=existing
 export ETCDCTL_ENDPOINTS=localhost:1
 run make start
 # shellcheck disable=SC2016 # The backticks are those of Markdown.
-sed -n '/^```console/,/^```$/p' README.md | grep -v '^```' >/run/session
+sed -n '/^```console/,/^```$/p' README.md .ops/REFERENCE.md | grep -v '^```' >/run/session
 run sh -ec "exec >/run/printed; $(sed -n 's/^\$ \(.*\)/\1; echo/p' /run/session)"
 run prints "$(grep -v '^\$ ' /run/session | normalize -)" normalize /run/printed
 run sh -c "$(code 'make start NODES' README.md)"
