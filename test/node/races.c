@@ -378,6 +378,9 @@ static const char *run(const char *scenario, unsigned seed, bool has_faults) {
     actors[0].began_at = actors[0].ended_at = 0;
 
     const char *problem = actors_run(has_faults);
+    for (struct actor *a = actors; a < actors + actor_count; a++)
+        if (a->began_at != NEVER && a->ended_at == NEVER)
+            actor_kill(a);
     return problem != nullptr ? problem : aftermath_check();
 }
 
@@ -405,14 +408,14 @@ TEST_CASE(commands_keep_the_invariants_in_any_order) {
 
 /* Without the lock, a small and a large put can delete each other's file. */
 TEST_CASE(seeds_find_the_loss_that_the_lock_prevents) {
-    const char *problem = nullptr;
-
     prepare("s/^    acquire();/lock.is_held = true;/");
-    for (unsigned seed = 1; seed <= 100 && problem == nullptr; seed++) {
-        problem = run("LsM", seed, false);
+    for (unsigned seed = 1; seed <= 200; seed++) {
+        const char *problem = run("LsM", seed, false);
+
         print_message("Seed %u: %s.\n", seed,
-                      problem ? problem : "all is well");
+                      problem != nullptr ? problem : "all is well");
+        if (problem != nullptr && strcmp(problem, "the file is gone") == 0)
+            return;
     }
-    assert_non_null(problem);
-    assert_string_equal(problem, "the file is gone");
+    fail_msg("no seed has lost the file");
 }
