@@ -76,9 +76,10 @@ struct table {
 /* This also visits the items that are added meanwhile. The outer loop runs only
  * once, and declares the index.
  * NOLINTBEGIN(bugprone-macro-parentheses): It declares names. */
-#define FOR_EACH(type, item, table)                                          \
-    for (size_t item##_index = 0; item##_index == 0; item##_index = 1)       \
-        for (type * item; (item = table_at(table, item##_index)) != nullptr; \
+#define FOR_EACH(type, item, table)                                     \
+    for (size_t item##_index = 0; item##_index == 0; item##_index = 1)  \
+        for (type * item;                                               \
+             (item = (type *)table_at(table, item##_index)) != nullptr; \
              item##_index++)
 /* NOLINTEND(bugprone-macro-parentheses) */
 

@@ -139,6 +139,7 @@ static void take_result(struct batch *b, const char *line) {
     intmax_t bytes;
     struct stat reply;
 
+    /* NOLINTNEXTLINE(cert-err34-c): These numbers come from curl itself. */
     sscanf(line, "%zu %d %d %jd %n", &number, &code, &status, &bytes, &end);
     if (end == 0 || number >= b->count)
         return;

@@ -317,9 +317,10 @@ static const char *actor_step(struct actor *a, int kill_step, int doubt_step) {
 static const char *actors_run(bool has_faults) {
     int kill_step = has_faults ? (int)(random() % 90) : NEVER;
     int doubt_step = has_faults ? (int)(random() % 60) : NEVER;
+    int others = actor_count - 1; /* The first actor has ended already. */
 
-    for (int ended = 0; ended < actor_count;) {
-        struct actor *a = &actors[1 + random() % (actor_count - 1)];
+    for (int ended = 0; ended < others;) {
+        struct actor *a = &actors[1 + random() % others];
 
         if (a->ended_at != NEVER && a->lock[0] != '\0')
             put(node, a->lock, nullptr);
@@ -330,7 +331,7 @@ static const char *actors_run(bool has_faults) {
                 return problem;
         }
         ended = 0;
-        for (int i = 0; i < actor_count; i++)
+        for (int i = 1; i < actor_count; i++)
             ended += actors[i].ended_at != NEVER ? 1 : 0;
     }
     return nullptr;
@@ -359,7 +360,7 @@ static const char *aftermath_check(void) {
 
 /* Return what goes wrong in a scenario with a seed, or null. */
 static const char *run(const char *scenario, unsigned seed, bool has_faults) {
-    char *foreign = strdup(FOREIGN_KEYS);
+    char *foreign = text("%s", FOREIGN_KEYS);
 
     test_extend();
     srandom(seed);

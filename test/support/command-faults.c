@@ -86,10 +86,10 @@ int clock_gettime(clockid_t id, struct timespec *now) {
 time_t time(time_t *result) {
     FILE *file = REAL(fopen)(setting("DAY_FILE"), "r");
     time_t now = REAL(time)(nullptr) + number("CLOCK_SHIFT");
-    int day = 0;
+    char day[16];
 
-    if (file != nullptr && fscanf(file, "%d", &day) == 1)
-        now = DAY_ZERO + (time_t)day * 24 * 60 * 60;
+    if (file != nullptr && fgets(day, sizeof day, file) != nullptr)
+        now = DAY_ZERO + strtol(day, nullptr, 10) * 24 * 60 * 60;
     if (file != nullptr)
         REAL(fclose)(file);
     if (result != nullptr)
